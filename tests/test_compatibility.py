@@ -32,14 +32,14 @@ def current_surface():
 
 
 @pytest.mark.parametrize("release", released_versions())
-def test_public_surface_of_each_release_is_preserved(release, current_surface):
+def test_public_api_of_each_release_is_preserved(release, current_surface):
     released_surface = json.loads((FIXTURES_DIR / release / "surface.json").read_text())
     breaking_changes = find_breaking_changes(release, released_surface, current_surface)
     if breaking_changes:
         pytest.fail("\n".join(breaking_changes), pytrace=False)
 
 
-def test_recorded_surface_covers_every_kind_of_item(current_surface):
+def test_recorded_public_api_covers_every_kind_of_item(current_surface):
     """An item that the surface omits could be removed unnoticed."""
     assert {name for items in current_surface.values() for name in items} >= {
         "MetadataStore.put(lease)", "AsyncMetadataStore(endpoints)", "Record.value", "Outcome.results",
@@ -120,7 +120,7 @@ def test_each_breaking_change_is_reported_once(removed_prefix, replacements, mes
     assert find_breaking_changes("0.1.0", {"all": RELEASED_SURFACE}, {"all": remaining | replacements}) == [message]
 
 
-def test_additions_and_wider_limits_are_compatible():
+def test_api_additions_and_wider_limits_are_not_breaking_changes():
     extended = {
         **RELEASED_SURFACE,
         "danube-raft put --lease": {"default": None},

@@ -142,7 +142,7 @@ def _module(path):
 
 
 @pytest.mark.parametrize(("package", "forbidden"), [("core", ("aio", "sync")), ("aio", ("sync",))])
-def test_client_packages_import_only_lower_ones(package, forbidden):
+def test_client_packages_import_only_lower_layers(package, forbidden):
     prefixes = tuple(f"danube_raft.client.{name}" for name in forbidden)
     paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))
     assert paths
@@ -207,7 +207,7 @@ def test_source_has_no_bare_or_broad_except(path):
             assert not broad_names, f"{path}:{node.lineno} catches {broad_names}"
 
 
-def test_storage_avoids_path_methods_that_hide_errors():
+def test_storage_avoids_pathlib_methods_that_hide_io_errors():
     """Since Python 3.14, these methods of `Path` return False for every error. Use `storage.files.file_type`."""
     # ownership.py ignores such errors on purpose.
     paths = [

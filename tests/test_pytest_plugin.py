@@ -25,7 +25,7 @@ def test_first_test_gets_a_store(danube_store):
 def test_next_test_gets_an_empty_store(danube_store):
     assert danube_store.revision() == 1
 
-def test_first_request_may_need_the_newest_level(danube_store):
+def test_first_request_to_fixture_can_use_newest_feature_level(danube_store):
     danube_store.create_user("app")
     assert danube_store.disable_user_copies() == 0
 

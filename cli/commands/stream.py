@@ -99,7 +99,7 @@ def staged_input(file: Path) -> Iterator[Path]:
 
     display_name = "stdin" if file == STDIO_PATH else str(file)
     with _as_regular_file(file) as path, path.open("rb") as source, ExitStack() as cleanup:
-        chunks, snapshot_path = archive.extract(source, display_name, archive.SNAPSHOT), path
+        chunks, snapshot_path = archive.extract(source, display_name, archive.SNAPSHOT_CONTENT), path
         if chunks is not None:
             snapshot_path = Path(cleanup.enter_context(TemporaryDirectory(prefix="danube-raft-")), "snapshot")
             _write_decompressed(chunks, snapshot_path, display_name)

@@ -104,7 +104,7 @@ def _read_dump(file: str) -> bytes:
     from danube_raft.offline import archive
 
     data = read_stdin() if file == "-" else Path(file).read_bytes()
-    chunks = archive.extract(io.BytesIO(data), "stdin" if file == "-" else file, archive.DUMP)
+    chunks = archive.extract(io.BytesIO(data), "stdin" if file == "-" else file, archive.DUMP_CONTENT)
     return data if chunks is None else b"".join(chunks)
 
 

@@ -12,7 +12,7 @@ addresses.py     parses `host:port`
 
 from __future__ import annotations
 
-from danube_raft.config.addresses import WILDCARDS, is_address, is_loopback, split_address
+from danube_raft.config.addresses import WILDCARD_HOSTS, is_address, is_loopback, split_address
 from danube_raft.config.checks import SEEDS_MAX
 from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, MIB, NEVER, Config, setting_descriptions
 from danube_raft.config.sources import load, parse_path
@@ -25,7 +25,7 @@ __all__ = [
     "MIB",
     "NEVER",
     "SEEDS_MAX",
-    "WILDCARDS",
+    "WILDCARD_HOSTS",
     "Config",
     "is_address",
     "is_loopback",

@@ -10,7 +10,7 @@ import stat
 from itertools import combinations
 from pathlib import Path
 
-from danube_raft.config.addresses import WILDCARDS, is_loopback, split_address
+from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address
 from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, Config
 from danube_raft.errors import ConfigInvalid
 
@@ -18,9 +18,9 @@ SEEDS_MAX = 7
 """The maximum number of voters in a cluster."""
 
 
-def _require(condition: object, problem: str) -> None:
+def _require(condition: object, error_message: str) -> None:
     if not condition:
-        raise ConfigInvalid(problem)
+        raise ConfigInvalid(error_message)
 
 
 def validate_config(config: Config) -> None:
@@ -46,15 +46,15 @@ def validate_config(config: Config) -> None:
             f"{name} = {stuck_ms} must be at least three times progress_ms = {progress_ms}",
         )
     for name in ("append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"):
-        size, frame_bytes = getattr(config, name), config.peer_frame_max_bytes
+        size, frame_max_bytes = getattr(config, name), config.peer_frame_max_bytes
         _require(
-            size + FRAME_OVERHEAD_BYTES <= frame_bytes,
-            f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_bytes}",
+            size + FRAME_OVERHEAD_BYTES <= frame_max_bytes,
+            f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_max_bytes}",
         )
-    level, log_format = config.log_level, config.log_format
+    log_level, log_format = config.log_level, config.log_format
     _require(
-        level in ("debug", "info", "warning", "error"),
-        f"log_level = {level!r}: expected debug, info, warning or error",
+        log_level in ("debug", "info", "warning", "error"),
+        f"log_level = {log_level!r}: expected debug, info, warning or error",
     )
     _require(log_format in ("text", "json"), f"log_format = {log_format!r}: expected text or json")
     _require(bool(config.data_dir), "data_dir must not be empty")
@@ -68,7 +68,7 @@ def validate_config(config: Config) -> None:
 def _check_seeds(seeds: tuple[str, ...]) -> None:
     for seed in seeds:
         _require(
-            split_address("seed_nodes", seed)[0] not in WILDCARDS,
+            split_address("seed_nodes", seed)[0] not in WILDCARD_HOSTS,
             f"seed_nodes = {seed!r} is a wildcard: specify the address that other nodes connect to",
         )
         _require(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
@@ -88,8 +88,8 @@ def _check_cluster_key(config: Config) -> None:
             credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
 
 
-def _file_mode(name: str, path: str) -> int:
-    """Return the mode of the file that the setting `name` specifies, or 0 if it does not exist.
+def _file_mode(setting_name: str, path: str) -> int:
+    """Return the mode of the file that the setting `setting_name` specifies, or 0 if it does not exist.
 
     Raises ConfigInvalid.
     """
@@ -98,20 +98,20 @@ def _file_mode(name: str, path: str) -> int:
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return 0
     except OSError as error:
-        raise ConfigInvalid(f"{name} = {path!r}: cannot access the file: {error.strerror}") from None
+        raise ConfigInvalid(f"{setting_name} = {path!r}: cannot access the file: {error.strerror}") from None
 
 
-def _are_installed(*modules: str) -> bool:
+def _are_modules_installed(*modules: str) -> bool:
     try:
         return all(importlib.util.find_spec(module) for module in modules)
     except ModuleNotFoundError:
         return False
 
 
-def _check_etcd(config: Config) -> None:
+def _check_etcd_settings(config: Config) -> None:
     """Validate the etcd settings. The etcd port must not bypass the authentication that a cluster key enables."""
     _require(
-        _are_installed("google.protobuf", "hpack", "h11"),
+        _are_modules_installed("google.protobuf", "hpack", "h11"),
         "etcd_listen requires the etcd extra: pip install 'danube-raft[etcd]'",
     )
     has_certificate = bool(config.etcd_cert_file)
@@ -141,24 +141,25 @@ def _check_etcd(config: Config) -> None:
 
 def _check_addresses(config: Config) -> None:
     for name in ("raft", "client", "etcd") if config.etcd_listen else ("raft", "client"):
-        listen, advertise = getattr(config, f"{name}_listen"), getattr(config, f"{name}_advertise")
-        host = split_address(f"{name}_listen", listen)[0]
-        if advertise:
+        listen_address, advertised_address = getattr(config, f"{name}_listen"), getattr(config, f"{name}_advertise")
+        host = split_address(f"{name}_listen", listen_address)[0]
+        if advertised_address:
             _require(
-                split_address(f"{name}_advertise", advertise)[0] not in WILDCARDS,
-                f"{name}_advertise = {advertise!r} is a wildcard: specify the address at which this node is reachable",
+                split_address(f"{name}_advertise", advertised_address)[0] not in WILDCARD_HOSTS,
+                f"{name}_advertise = {advertised_address!r} is a wildcard: specify the address at which this node "
+                "is reachable",
             )
         else:
             _require(
-                host not in WILDCARDS,
-                f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which this node is "
-                "reachable",
+                host not in WILDCARD_HOSTS,
+                f"{name}_listen = {listen_address!r} is a wildcard: set {name}_advertise to the address at which "
+                "this node is reachable",
             )
     listen_addresses = {"health_listen": config.health_listen} if config.health_listen else {}
     listen_addresses |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}
     if config.etcd_listen:
         listen_addresses["etcd_listen"] = config.etcd_listen
-        _check_etcd(config)
+        _check_etcd_settings(config)
     for name, address in listen_addresses.items():
         _require(
             config.insecure or config.cluster_key_file or is_loopback(split_address(name, address)[0]),

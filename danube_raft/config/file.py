@@ -20,7 +20,7 @@ from danube_raft.errors import ConfigInvalid
 
 log = logging.getLogger("danube_raft.config")
 
-_VALID_LINE = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
+_VALID_LINE_PATTERN = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
 _SYNTAX_ERROR_CAUSES = (
     (re.compile("\t"), "contains a tab, but YAML allows only spaces"),
     (
@@ -40,7 +40,7 @@ class FileSettings(NamedTuple):
     """The values in a file and their line numbers, both by setting name."""
 
     values: dict[str, Any]
-    lines: dict[str, int]
+    line_numbers: dict[str, int]
 
 
 def read_config_file(file: Path) -> FileSettings:
@@ -59,10 +59,10 @@ def read_config_file(file: Path) -> FileSettings:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
-    return _parse(file, text)
+    return _parse_yaml(file, text)
 
 
-def _parse(file: Path, text: str) -> FileSettings:
+def _parse_yaml(file: Path, text: str) -> FileSettings:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
     class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
@@ -75,20 +75,20 @@ def _parse(file: Path, text: str) -> FileSettings:
 
     try:
         loader = TextLoader(text)
-        root = loader.get_single_node()
-        if root is None or root.tag.endswith(":null"):
+        root_node = loader.get_single_node()
+        if root_node is None or root_node.tag.endswith(":null"):
             return FileSettings({}, {})
-        lines = _setting_lines(file, text, root)
-        content = loader.construct_document(root)
+        line_numbers = _setting_line_numbers(file, text, root_node)
+        content = loader.construct_document(root_node)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        mark = getattr(error, "problem_mark", None)
+        error_mark = getattr(error, "problem_mark", None)
         if not isinstance(error, yaml.composer.ComposerError):
             # The start of the unterminated construct.
-            mark = getattr(error, "context_mark", None) or mark
+            error_mark = getattr(error, "context_mark", None) or error_mark
         problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
-        cause = _explain_syntax_error(text, problem, mark and mark.line + 1)
+        cause = _explain_syntax_error(text, problem, error_mark and error_mark.line + 1)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
-    return FileSettings({normalize_setting_name(name): value for name, value in content.items()}, lines)
+    return FileSettings({normalize_setting_name(name): value for name, value in content.items()}, line_numbers)
 
 
 def normalize_setting_name(raw_name: str) -> str:
@@ -96,29 +96,32 @@ def normalize_setting_name(raw_name: str) -> str:
     return values.strip_quotes(raw_name).lower().replace("-", "_")
 
 
-def _setting_lines(file: Path, text: str, root: Any) -> dict[str, int]:
-    """Return the line of each setting. Raises ConfigInvalid for a duplicate, or if `root` is not a mapping of names."""
-    pairs = root.value if root.id == "mapping" else [(root, root)]
-    lines: dict[str, int] = {}
+def _setting_line_numbers(file: Path, text: str, root_node: Any) -> dict[str, int]:
+    """Return the line of each setting. Raises ConfigInvalid for a duplicate, or if the root is not a mapping."""
+    pairs = root_node.value if root_node.id == "mapping" else [(root_node, root_node)]
+    line_numbers: dict[str, int] = {}
     for key, _ in pairs:
         if key.tag.endswith(":merge"):
             continue
-        name, line = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
-        if root.id != "mapping" or not name.isidentifier():
-            cause = _explain_syntax_error(text, "unexpected syntax", line)
+        name, line_number = normalize_setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
+        if root_node.id != "mapping" or not name.isidentifier():
+            cause = _explain_syntax_error(text, "unexpected syntax", line_number)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
-        if name in lines:
+        if name in line_numbers:
             raise ConfigInvalid(
-                f"configuration file {file} sets {name} twice, in lines {lines[name]} and {line}: remove one of them"
+                f"configuration file {file} sets {name} twice, in lines {line_numbers[name]} and {line_number}: "
+                "remove one of them"
             )
-        lines[name] = line
-    return lines
+        line_numbers[name] = line_number
+    return line_numbers
 
 
 def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> str:
     """Explain a syntax error at `line_number`, where the parser stopped, or in the first malformed line before it."""
     lines = text.splitlines()[:line_number]
-    line_number = next((index for index, line in enumerate(lines, 1) if not _VALID_LINE.fullmatch(line)), line_number)
+    line_number = next(
+        (index for index, line in enumerate(lines, 1) if not _VALID_LINE_PATTERN.fullmatch(line)), line_number
+    )
     if not line_number or not lines:
         return problem
     line = lines[min(line_number, len(lines)) - 1]

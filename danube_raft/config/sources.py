@@ -32,7 +32,7 @@ def load(
     path = None if file is None else parse_path("configuration file", file)
     file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
     raw_values = dict(file_settings.values)
-    origins = {name: f"line {line} of {path}" for name, line in file_settings.lines.items()}
+    origins = {name: f"line {line} of {path}" for name, line in file_settings.line_numbers.items()}
     for variable, value in os.environ.items():
         name = variables.setting_for_variable(variable)
         if name:
@@ -43,7 +43,7 @@ def load(
             origins.pop(name, None)
     try:
         config = Config(**{**(defaults or {}), **_parse_values(raw_values, origins)})
-        _validate(config, origins)
+        _validate_with_origins(config, origins)
     except ConfigInvalid as error:
         # A misspelled environment variable may be the cause.
         raise ConfigInvalid("; ".join([error.message, *variables.unknown_variable_warnings(os.environ)])) from None
@@ -58,7 +58,7 @@ def parse_path(label: str, text: str | Path) -> Path:
         raise ConfigInvalid(f"{label} {str(text)!r}: {error}") from None
 
 
-def _validate(config: Config, origins: Mapping[str, str]) -> None:
+def _validate_with_origins(config: Config, origins: Mapping[str, str]) -> None:
     """Run `validate_config` and add the source of the offending setting, whose name is the first word of the error."""
     try:
         validate_config(config)
@@ -70,7 +70,7 @@ def _validate(config: Config, origins: Mapping[str, str]) -> None:
 def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> dict[str, Any]:
     """Convert each value to the type of its setting. Raises ConfigInvalid, which lists every invalid value."""
     settings = {setting.name: setting for setting in fields(Config)}
-    result: dict[str, Any] = {}
+    parsed_values: dict[str, Any] = {}
     problems = []
     for name, value in raw_values.items():
         origin = origins.get(name)
@@ -81,14 +81,14 @@ def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> 
             )
             continue
         try:
-            result[name] = _parse_value(setting, value)
+            parsed_values[name] = _parse_value(setting, value)
         except ValueError as error:
-            subject = f"{name} has no value" if value is None else f"{name} = {value!r}"
-            context = _short_description(setting) + (f"; {origin}" if origin else "")
-            problems.append(f"{subject}: {error} ({context})")
+            setting_text = f"{name} has no value" if value is None else f"{name} = {value!r}"
+            description = _short_description(setting) + (f"; {origin}" if origin else "")
+            problems.append(f"{setting_text}: {error} ({description})")
     if problems:
         raise ConfigInvalid("; ".join(problems))
-    return result
+    return parsed_values
 
 
 def _short_description(setting: Field[Any]) -> str:
@@ -109,9 +109,9 @@ def _unknown_setting_hint(name: str, value: Any) -> str:
 def _parse_value(setting: Field[Any], value: Any) -> Any:
     """Parse a value and check its range. Raises ValueError, which describes the allowed values."""
     parsed = values.parse_setting(setting.name, str(setting.type), value)
-    low, high = setting.metadata["low"], setting.metadata["high"]
-    if (low is None or parsed >= low) and (high is None or parsed <= high):
+    minimum, maximum = setting.metadata["low"], setting.metadata["high"]
+    if (minimum is None or parsed >= minimum) and (maximum is None or parsed <= maximum):
         return parsed
     unit = setting.name.rpartition("_")[2].replace("max", "").replace("keep", "")
-    allowed = f"at least {low:,} {unit}" if high is None else f"{low:,} to {high:,} {unit}"
-    raise ValueError(f"expected {allowed.strip()}")
+    allowed_range = f"at least {minimum:,} {unit}" if maximum is None else f"{minimum:,} to {maximum:,} {unit}"
+    raise ValueError(f"expected {allowed_range.strip()}")

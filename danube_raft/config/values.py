@@ -29,15 +29,15 @@ SIZE_UNITS = {"b": 1} | {
     for suffix, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
 }
 
-_NUMBER = re.compile(r"([+-]?[0-9][0-9.,_'’\s]*(?:[eE][+-]?[0-9]{1,2})?)([a-zA-Z]*)")
-_DECIMAL = re.compile(r"[+-]?[0-9]+(_[0-9]+)*(\.[0-9]*)?([eE][+-]?[0-9]+)?")
-_GROUPED_DIGITS = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
-_AMBIGUOUS = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
-_QUOTES = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
-_INVISIBLE = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
-_PLACEHOLDER = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
+_NUMBER_WITH_UNIT_PATTERN = re.compile(r"([+-]?[0-9][0-9.,_'’\s]*(?:[eE][+-]?[0-9]{1,2})?)([a-zA-Z]*)")
+_DECIMAL_PATTERN = re.compile(r"[+-]?[0-9]+(_[0-9]+)*(\.[0-9]*)?([eE][+-]?[0-9]+)?")
+_GROUPED_DIGITS_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
+_AMBIGUOUS_NUMBER_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
+_QUOTE_PAIRS = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
+_INVISIBLE_CHARACTERS = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
+_PLACEHOLDER_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
 """`${DIR}`, `$(POD)`, `{{ dir }}`, `$HOME/data`, `%TEMP%/data`."""
-_TRUE, _FALSE = (
+_TRUE_WORDS, _FALSE_WORDS = (
     frozenset(("true", "yes", "on", "t", "y", "1")),
     frozenset(("false", "no", "off", "f", "n", "0")),
 )
@@ -73,12 +73,12 @@ def _parse_empty(name: str) -> str:
     """Parse `name:` without a value. Most settings reject it, because a template may have dropped the value."""
     if name in ("health_listen", "raft_advertise", "client_advertise"):
         return ""
-    fixes = {
+    remedy_by_setting = {
         "seed_nodes": "use [] for a single-node cluster",
         "cluster_key_file": 'use "" to run without a cluster key',
         "backup_dir": 'use "" to disable backups',
     }
-    raise ValueError(fixes.get(name, "specify a value, or remove the setting"))
+    raise ValueError(remedy_by_setting.get(name, "specify a value, or remove the setting"))
 
 
 def expand_path(value: Any) -> str:
@@ -99,15 +99,15 @@ def expand_path(value: Any) -> str:
 
 def strip_quotes(text: str) -> str:
     """Strip surrounding whitespace, invisible characters and quotes."""
-    text = text.strip().strip(_INVISIBLE).strip()
-    return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
+    text = text.strip().strip(_INVISIBLE_CHARACTERS).strip()
+    return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS else text
 
 
 def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
     text = strip_quotes(value)
-    if _PLACEHOLDER.search(text):
+    if _PLACEHOLDER_PATTERN.search(text):
         raise ValueError("contains an unexpanded placeholder: specify the actual value")
     return text
 
@@ -115,9 +115,9 @@ def _parse_text(value: Any) -> str:
 def _parse_bool(value: Any) -> bool:
     # Some templates write 1.0 for 1.
     text = strip_quotes(str(value)).lower().removesuffix(".0")
-    if text not in _TRUE | _FALSE:
+    if text not in _TRUE_WORDS | _FALSE_WORDS:
         raise ValueError("expected true or false")
-    return text in _TRUE
+    return text in _TRUE_WORDS
 
 
 def _parse_addresses(value: Any) -> tuple[str, ...]:
@@ -145,7 +145,7 @@ def _parse_int(name: str, value: Any) -> int:
         return 0
     if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):
         return int(text.replace("_", ""), 0)
-    match = _NUMBER.fullmatch(text)
+    match = _NUMBER_WITH_UNIT_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"expected {example}")
     digits, unit = match[1].strip(), match[2]
@@ -154,12 +154,12 @@ def _parse_int(name: str, value: Any) -> int:
         raise ValueError(f"ambiguous unit: use {digits}{unit_prefix}iB (binary) or {digits}{unit_prefix}B (decimal)")
     if unit and unit.lower() not in units:
         raise ValueError(f"expected {example}")
-    if _AMBIGUOUS.fullmatch(digits):
-        as_decimal, as_grouped = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
-        raise ValueError(f"ambiguous number: use {as_decimal}{unit} or {as_grouped}{unit}")
-    if not unit and _GROUPED_DIGITS.fullmatch(digits):
+    if _AMBIGUOUS_NUMBER_PATTERN.fullmatch(digits):
+        as_decimal, as_thousands = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
+        raise ValueError(f"ambiguous number: use {as_decimal}{unit} or {as_thousands}{unit}")
+    if not unit and _GROUPED_DIGITS_PATTERN.fullmatch(digits):
         digits = re.sub(r"[^0-9+-]", "", digits)
-    if not _DECIMAL.fullmatch(digits):
+    if not _DECIMAL_PATTERN.fullmatch(digits):
         raise ValueError(f"expected {example}")
     number = Decimal(digits.replace("_", "")) * units.get(unit.lower(), 1)
     # A fraction of a byte can be dropped. A duration is never rounded, because 0 often has a special meaning.

@@ -34,15 +34,15 @@ CLI_VARIABLES = frozenset(
 )
 """Environment variables that the command line reads, or sets for its child processes."""
 
-_SERVICE_VARIABLE = re.compile(
+_KUBERNETES_SERVICE_PATTERN = re.compile(
     r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
 )
-_SERVICE_PORT_VARIABLE = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
+_KUBERNETES_PORT_PATTERN = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
 
 
-def is_service_variable(name: str, value: str = "tcp://") -> bool:
+def is_kubernetes_variable(name: str, value: str = "tcp://") -> bool:
     """Whether Kubernetes sets this variable for a service. `name` is what follows the prefix."""
-    return bool(_SERVICE_VARIABLE.fullmatch(name) or _SERVICE_PORT_VARIABLE.fullmatch(f"{name}={value}"))
+    return bool(_KUBERNETES_SERVICE_PATTERN.fullmatch(name) or _KUBERNETES_PORT_PATTERN.fullmatch(f"{name}={value}"))
 
 
 def setting_for_variable(variable: str) -> str | None:
@@ -67,7 +67,7 @@ def unknown_variable_warnings(environment: Mapping[str, str], min_similarity: fl
     warnings = []
     for variable, value in sorted(environment.items()):
         name = variable.lower().removeprefix(PREFIX.lower())
-        if name == variable.lower() or name in known_names or is_service_variable(name.upper(), value):
+        if name == variable.lower() or name in known_names or is_kubernetes_variable(name.upper(), value):
             continue
         suggestion = closest_name(name.replace("-", "_"), known_names, min_similarity or 0.6)
         hint = f"did you mean {PREFIX}{suggestion.upper()}?" if suggestion else "see danube-raft node start --help"

@@ -52,7 +52,7 @@ def _merge_permissions(permissions: Iterable[Permission]) -> tuple[Permission, .
     by_range: dict[tuple[bytes, bytes], str] = {}
     for key, end, access in permissions:
         by_range[key, end] = access if by_range.get((key, end), access) == access else FULL_ACCESS
-    return tuple(sorted(Permission(*span, access) for span, access in by_range.items()))
+    return tuple(sorted(Permission(*key_range, access) for key_range, access in by_range.items()))
 
 
 def _path_permissions(user: User) -> tuple[Permission, ...]:
@@ -93,102 +93,108 @@ def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
 
 def encode_auth_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `auth`."""
-    yield buckets.AUTH_ENABLED, bytes((accounts.is_enabled,))
-    yield buckets.AUTH_REVISION, accounts.revision.to_bytes(8)
+    yield buckets.AUTH_ENABLED_KEY, bytes((accounts.is_enabled,))
+    yield buckets.AUTH_REVISION_KEY, accounts.revision.to_bytes(8)
 
 
 def encode_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authUsers`."""
     for name, account in sorted(accounts.by_name.items()):
         options = protobuf.encode(account.password_hash is None)
-        names = [role.encode() for role in account.roles]
-        yield name.encode(), protobuf.encode(name.encode(), account.password_hash or b"", names, [options])
+        role_names = [role.encode() for role in account.roles]
+        yield name.encode(), protobuf.encode(name.encode(), account.password_hash or b"", role_names, [options])
 
 
 def encode_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authRoles`."""
     for name, permissions in sorted(accounts.roles.items()):
-        packed = [protobuf.encode(ACCESS_TYPES.index(access), key, end) for key, end, access in permissions]
-        yield name.encode(), protobuf.encode(name.encode(), packed)
+        packed_permissions = [protobuf.encode(ACCESS_TYPES.index(access), key, end) for key, end, access in permissions]
+        yield name.encode(), protobuf.encode(name.encode(), packed_permissions)
 
 
 # ---------------------------------------------------------------- reading
 
 
-def read_accounts(file: BoltReader, unsupported: list[str]) -> Accounts:
-    """Read users, roles and the enabled flag. Appends what is left out to `unsupported`. Raises Corrupt."""
-    accounts, state = Accounts(), dict(file.items(buckets.AUTH))
-    enabled = state.get(buckets.AUTH_ENABLED, b"\0")
-    accounts.is_enabled = enabled == b"\1"
-    accounts.revision = max(1, int.from_bytes(state.get(buckets.AUTH_REVISION, b"")))
-    if enabled not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
+def read_accounts(file: BoltReader, unsupported_reasons: list[str]) -> Accounts:
+    """Read users, roles and the enabled flag. Appends what is left out to `unsupported_reasons`. Raises Corrupt."""
+    accounts, auth_bucket = Accounts(), dict(file.items(buckets.AUTH))
+    enabled_flag = auth_bucket.get(buckets.AUTH_ENABLED_KEY, b"\0")
+    accounts.is_enabled = enabled_flag == b"\1"
+    accounts.revision = max(1, int.from_bytes(auth_bucket.get(buckets.AUTH_REVISION_KEY, b"")))
+    if enabled_flag not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
         raise Corrupt("the authentication flag or revision is invalid")
-    for name, data in _supported_items(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported):
-        accounts.roles[name] = _decode_permissions(name, data, unsupported)
-    for name, data in _supported_items(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported):
-        accounts.by_name[name] = _decode_account(name, data, accounts.roles, unsupported)
+    for name, data in _supported_items(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported_reasons):
+        accounts.roles[name] = _decode_permissions(name, data, unsupported_reasons)
+    for name, data in _supported_items(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported_reasons):
+        accounts.by_name[name] = _decode_account(name, data, accounts.roles, unsupported_reasons)
     if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
         raise Corrupt("authentication is enabled, but there is no user root with the role root")
     return accounts
 
 
 def _supported_items(
-    items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported: list[str]
+    items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported_reasons: list[str]
 ) -> Iterator[tuple[str, bytes]]:
     """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
     count = 0
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
         name = to_key(key)
         if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
-            unsupported.append(
+            unsupported_reasons.append(
                 f"{kind} {quote_name(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes"
             )
         elif count == limit:
-            unsupported.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
+            unsupported_reasons.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
         else:
             count += 1
             yield name, data
 
 
-def _truncate(items: list[T], limit: int, description: str, unsupported: list[str]) -> list[T]:
+def _truncate_to_limit(items: list[T], limit: int, description: str, unsupported_reasons: list[str]) -> list[T]:
     if len(items) > limit:
-        unsupported.append(f"the last {len(items) - limit} {description}: the limit is {limit}")
+        unsupported_reasons.append(f"the last {len(items) - limit} {description}: the limit is {limit}")
     return items[:limit]
 
 
-def _decode_permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permission, ...]:
-    owner, permissions = f"of role {quote_name(role.encode())}", []
+def _decode_permissions(role: str, data: bytes, unsupported_reasons: list[str]) -> tuple[Permission, ...]:
+    role_phrase, permissions = f"of role {quote_name(role.encode())}", []
     _, packed_permissions = protobuf.decode(data, b"", [])
-    for packed in packed_permissions:
-        kind, key, end = protobuf.decode(packed, 0, b"", b"")
-        if kind >= len(ACCESS_TYPES):
-            unsupported.append(f"permission {quote_name(key)} {owner}: its type is unknown")
+    for packed_permission in packed_permissions:
+        access_type, key, end = protobuf.decode(packed_permission, 0, b"", b"")
+        if access_type >= len(ACCESS_TYPES):
+            unsupported_reasons.append(f"permission {quote_name(key)} {role_phrase}: its type is unknown")
         elif max(len(key), len(end)) > MAX_BOUND_BYTES:
-            unsupported.append(f"permission {quote_name(key)} {owner}: it is longer than {MAX_BOUND_BYTES} bytes")
+            unsupported_reasons.append(
+                f"permission {quote_name(key)} {role_phrase}: it is longer than {MAX_BOUND_BYTES} bytes"
+            )
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
-            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[kind]))
+            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[access_type]))
     merged = list(_merge_permissions(permissions))
-    return tuple(_truncate(merged, limits.MAX_PERMISSIONS, f"permissions {owner}", unsupported))
+    return tuple(_truncate_to_limit(merged, limits.MAX_PERMISSIONS, f"permissions {role_phrase}", unsupported_reasons))
 
 
-def _decode_account(name: str, data: bytes, known_roles: Mapping[str, object], unsupported: list[str]) -> Account:
-    _, password_hash, names, options = protobuf.decode(data, b"", b"", [], b"")
-    owner = f"of user {quote_name(name.encode())}"
+def _decode_account(
+    name: str, data: bytes, known_roles: Mapping[str, object], unsupported_reasons: list[str]
+) -> Account:
+    _, password_hash, role_names, options = protobuf.decode(data, b"", b"", [], b"")
+    user_phrase = f"of user {quote_name(name.encode())}"
     if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
-        unsupported.append(f"the password {owner}: it is not a bcrypt hash")
+        unsupported_reasons.append(f"the password {user_phrase}: it is not a bcrypt hash")
         password_hash = b""
     roles = []
-    for key in sorted(set(names), key=lambda key: (key != ROOT.encode(), key)):
-        role = to_key(key)
+    for raw_role_name in sorted(
+        set(role_names), key=lambda raw_role_name: (raw_role_name != ROOT.encode(), raw_role_name)
+    ):
+        role = to_key(raw_role_name)
         if isinstance(role, str) and (role == ROOT or role in known_roles):
             roles.append(role)
         else:
-            unsupported.append(f"role {quote_name(key)} {owner}: the role is missing")
-    roles = _truncate(roles, limits.MAX_USER_ROLES, f"roles {owner}", unsupported)
+            unsupported_reasons.append(f"role {quote_name(raw_role_name)} {user_phrase}: the role is missing")
+    roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {user_phrase}", unsupported_reasons)
     (has_no_password,) = protobuf.decode(options, 0)
-    secret = secrets.token_bytes(SECRET_BYTES)
-    return Account(None if has_no_password else password_hash, secret, tuple(sorted(roles)))
+    token_secret = secrets.token_bytes(SECRET_BYTES)
+    return Account(None if has_no_password else password_hash, token_secret, tuple(sorted(roles)))
 
 
 def restore_paths_from_roles(accounts: Accounts, recorded_users: Iterable[RecordedUser]) -> dict[str, User | None]:
@@ -200,14 +206,14 @@ def restore_paths_from_roles(accounts: Accounts, recorded_users: Iterable[Record
     generated_roles = set()
     for name, record, had_account, added_root, paths_role in recorded_users:
         user, account = User.from_json(record), accounts.by_name.get(name)
-        is_unchanged = accounts.roles.get(paths_role) == _path_permissions(user)
-        if is_unchanged:
+        is_role_unchanged = accounts.roles.get(paths_role) == _path_permissions(user)
+        if is_role_unchanged:
             generated_roles.add(paths_role)
         if account is None:
             users[name] = None
             continue
         roles = set(account.roles)
-        if is_unchanged and paths_role in roles:
+        if is_role_unchanged and paths_role in roles:
             roles.remove(paths_role)
         else:
             user = user._replace(read=(), write=())

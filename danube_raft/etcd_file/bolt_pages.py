@@ -18,23 +18,23 @@ from typing import Final, NamedTuple
 
 MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
-BRANCH: Final = 0x01
-LEAF: Final = 0x02
-META: Final = 0x04
-FREELIST: Final = 0x10
-IS_BUCKET: Final = 0x01
+BRANCH_PAGE: Final = 0x01
+LEAF_PAGE: Final = 0x02
+META_PAGE: Final = 0x04
+FREELIST_PAGE: Final = 0x10
+BUCKET_FLAG: Final = 0x01
 """The flag of a leaf element whose value is a bucket."""
-HASH_BYTES: Final = 32
-INITIAL_TRANSACTION: Final = 1
+SHA256_BYTES: Final = 32
+INITIAL_TRANSACTION_ID: Final = 1
 """The transaction id of a file to which bbolt has never committed."""
 
-PAGE: Final = struct.Struct("<QHHI")
+PAGE_HEADER: Final = struct.Struct("<QHHI")
 BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
 LEAF_ELEMENT: Final = struct.Struct("<IIII")
 ELEMENT_BYTES: Final = 16
-BUCKET: Final = struct.Struct("<QQ")
-_META: Final = struct.Struct("<IIIIQQQQQ")
-META_BYTES: Final = _META.size + 8
+BUCKET_HEADER: Final = struct.Struct("<QQ")
+_META_STRUCT: Final = struct.Struct("<IIIIQQQQQ")
+META_BYTES: Final = _META_STRUCT.size + 8
 
 
 class BoltMeta(NamedTuple):
@@ -44,16 +44,16 @@ class BoltMeta(NamedTuple):
     version: int
     page_bytes: int
     flags: int
-    root: int
-    sequence: int
-    freelist: int
+    root_page: int
+    bucket_sequence: int
+    freelist_page: int
     page_count: int
     """The number of pages in use. The file may be longer."""
-    transaction: int
+    transaction_id: int
 
     def pack(self) -> bytes:
         """The fields and their checksum."""
-        fields = _META.pack(*self)
+        fields = _META_STRUCT.pack(*self)
         return fields + _fnv1a(fields).to_bytes(8, "little")
 
     @classmethod
@@ -61,12 +61,12 @@ class BoltMeta(NamedTuple):
         """Decode `META_BYTES` bytes. Returns None unless magic, version and checksum are valid."""
         if len(data) != META_BYTES:
             return None
-        meta = cls(*_META.unpack_from(data))
+        meta = cls(*_META_STRUCT.unpack_from(data))
         return meta if (meta.magic, meta.version) == (MAGIC, VERSION) and meta.pack() == data else None
 
 
 def _fnv1a(data: bytes) -> int:
-    state = 0xCBF29CE484222325
+    hash_value = 0xCBF29CE484222325
     for byte in data:
-        state = (state ^ byte) * 0x100000001B3 % 2**64
-    return state
+        hash_value = (hash_value ^ byte) * 0x100000001B3 % 2**64
+    return hash_value

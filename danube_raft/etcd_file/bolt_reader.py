@@ -16,31 +16,31 @@ from typing import Final
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file.bolt_pages import (
-    BRANCH,
     BRANCH_ELEMENT,
-    BUCKET,
+    BRANCH_PAGE,
+    BUCKET_FLAG,
+    BUCKET_HEADER,
     ELEMENT_BYTES,
-    HASH_BYTES,
-    IS_BUCKET,
-    LEAF,
     LEAF_ELEMENT,
+    LEAF_PAGE,
     MAGIC,
     META_BYTES,
-    PAGE,
+    PAGE_HEADER,
+    SHA256_BYTES,
     BoltMeta,
 )
 
 PAGE_SIZES: Final = tuple(1024 << shift for shift in range(7))
 """bbolt uses the page size of the host that created the file."""
-HEAD_BYTES: Final = PAGE_SIZES[-1] + PAGE.size + META_BYTES
+FILE_HEAD_BYTES: Final = PAGE_SIZES[-1] + PAGE_HEADER.size + META_BYTES
 """The start of a file that contains both meta pages, whatever the page size."""
-READ_BYTES: Final = 1 << 20
+READ_CHUNK_BYTES: Final = 1 << 20
 
 
-def is_bolt_file(head: bytes) -> bool:
-    """Whether either meta page in the first `HEAD_BYTES` of a file has bbolt's magic number."""
+def is_bolt_file(file_head: bytes) -> bool:
+    """Whether either meta page in the first `FILE_HEAD_BYTES` of a file has bbolt's magic number."""
     magic = MAGIC.to_bytes(4, "little")
-    return any(head.startswith(magic, start + PAGE.size) for start in (0, *PAGE_SIZES))
+    return any(file_head.startswith(magic, offset + PAGE_HEADER.size) for offset in (0, *PAGE_SIZES))
 
 
 class BoltReader:
@@ -55,75 +55,77 @@ class BoltReader:
         self.size = os.fstat(descriptor).st_size
         metas = self._read_meta_pages()
         self.has_both_metas = len(metas) == 2
-        self.meta = max(metas, key=lambda meta: meta.transaction)
+        self.meta = max(metas, key=lambda meta: meta.transaction_id)
         min_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
         if self.size < min_bytes:
             raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_bytes} bytes")
-        if trailing_bytes not in (0, HASH_BYTES):
+        if trailing_bytes not in (0, SHA256_BYTES):
             raise Corrupt(f"the file is truncated or has trailing data: {trailing_bytes} bytes follow its last page")
         self.sha256 = self._verify_hash() if trailing_bytes else b""
         """Empty: the file has no checksum."""
-        self._visited = bytearray(self.meta.page_count)
+        self._visited_pages = bytearray(self.meta.page_count)
         self._pages_read = 0
-        self._buckets = {name: value for flags, name, value in self._walk_tree(self.meta.root) if flags & IS_BUCKET}
+        self._bucket_headers = {
+            name: value for flags, name, value in self._walk_tree(self.meta.root_page) if flags & BUCKET_FLAG
+        }
 
     def _read_meta_pages(self) -> list[BoltMeta]:
         metas = []
-        for start in (0, *PAGE_SIZES):
-            meta = BoltMeta.unpack(os.pread(self._descriptor, META_BYTES, start + PAGE.size))
-            if meta is not None and meta.page_bytes in PAGE_SIZES and start in (0, meta.page_bytes):
+        for offset in (0, *PAGE_SIZES):
+            meta = BoltMeta.unpack(os.pread(self._descriptor, META_BYTES, offset + PAGE_HEADER.size))
+            if meta is not None and meta.page_bytes in PAGE_SIZES and offset in (0, meta.page_bytes):
                 metas.append(meta)
-            if metas and start >= metas[0].page_bytes:
+            if metas and offset >= metas[0].page_bytes:
                 break
         if not metas:
             raise Corrupt("both meta pages are corrupt or missing")
         return metas
 
     def _verify_hash(self) -> bytes:
-        end, digest = self.size - HASH_BYTES, hashlib.sha256()
-        for start in range(0, end, READ_BYTES):
-            digest.update(self._read(start, min(READ_BYTES, end - start)))
-        if digest.digest() != self._read(end, HASH_BYTES):
+        hash_offset, digest = self.size - SHA256_BYTES, hashlib.sha256()
+        for offset in range(0, hash_offset, READ_CHUNK_BYTES):
+            digest.update(self._read(offset, min(READ_CHUNK_BYTES, hash_offset - offset)))
+        if digest.digest() != self._read(hash_offset, SHA256_BYTES):
             raise Corrupt("checksum mismatch: the content differs from the SHA-256 at the end of the file")
         return digest.digest()
 
-    def _read(self, start: int, size: int) -> bytes:
-        data = os.pread(self._descriptor, size, start)
+    def _read(self, offset: int, size: int) -> bytes:
+        data = os.pread(self._descriptor, size, offset)
         if len(data) != size:
-            raise Corrupt(f"cannot read {size} bytes at offset {start}")
+            raise Corrupt(f"cannot read {size} bytes at offset {offset}")
         return data
 
     def has_bucket(self, bucket: bytes) -> bool:
         """Whether the bucket exists."""
-        return bucket in self._buckets
+        return bucket in self._bucket_headers
 
     def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The keys and values of a bucket, in key order; none if the bucket is missing.
 
         A bucket can be read only once.
         """
-        header = self._buckets.get(bucket)
+        header = self._bucket_headers.get(bucket)
         if header is None:
             return
-        if len(header) < BUCKET.size:
+        if len(header) < BUCKET_HEADER.size:
             raise Corrupt(f"the header of bucket {bucket!r} is truncated")
-        root, _ = BUCKET.unpack_from(header)
-        previous = b""
-        for flags, key, value in self._walk_tree(root) if root else _leaf_items(header[BUCKET.size :]):
-            if flags or key <= previous:
+        root_page, _ = BUCKET_HEADER.unpack_from(header)
+        previous_key = b""
+        for flags, key, value in self._walk_tree(root_page) if root_page else _leaf_items(header[BUCKET_HEADER.size :]):
+            if flags or key <= previous_key:
                 raise Corrupt(f"bucket {bucket!r} has a nested bucket or keys out of order")
-            previous = key
+            previous_key = key
             yield key, value
 
-    def _walk_tree(self, root: int) -> Iterator[tuple[int, bytes, bytes]]:
-        pending = [root]
-        while pending:
-            page = self._read_page(pending.pop())
-            if _page_kind(page) == BRANCH:
+    def _walk_tree(self, root_page: int) -> Iterator[tuple[int, bytes, bytes]]:
+        pending_pages = [root_page]
+        while pending_pages:
+            page = self._read_page(pending_pages.pop())
+            if _page_kind(page) == BRANCH_PAGE:
                 children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_element_table(page))]
                 if not children:
                     raise Corrupt("a branch page is empty")
-                pending += reversed(children)
+                pending_pages += reversed(children)
             else:
                 yield from _leaf_items(page)
 
@@ -133,41 +135,43 @@ class BoltReader:
         if not 2 <= page_number < page_count:
             raise Corrupt(f"a reference to page {page_number} is outside the {page_count} pages of the file")
         page = self._read(page_number * page_bytes, page_bytes)
-        header_number, _, _, overflow = PAGE.unpack_from(page)
-        end = page_number + 1 + overflow
-        if header_number != page_number or end > page_count:
+        stored_page_number, _, _, overflow_pages = PAGE_HEADER.unpack_from(page)
+        end_page = page_number + 1 + overflow_pages
+        if stored_page_number != page_number or end_page > page_count:
             raise Corrupt(f"page {page_number} has an invalid header")
-        if any(self._visited[page_number:end]):
+        if any(self._visited_pages[page_number:end_page]):
             raise Corrupt(f"page {page_number} is referenced twice")
-        self._visited[page_number:end] = b"\1" * (end - page_number)
-        self._pages_read += end - page_number
+        self._visited_pages[page_number:end_page] = b"\1" * (end_page - page_number)
+        self._pages_read += end_page - page_number
         self._on_progress(100 * self._pages_read // page_count)
-        return page + self._read((page_number + 1) * page_bytes, overflow * page_bytes) if overflow else page
+        return (
+            page + self._read((page_number + 1) * page_bytes, overflow_pages * page_bytes) if overflow_pages else page
+        )
 
 
 def _page_kind(page: bytes) -> int:
-    _, kind, _, _ = PAGE.unpack_from(page)
+    _, kind, _, _ = PAGE_HEADER.unpack_from(page)
     return int(kind)
 
 
 def _element_table(page: bytes) -> bytes:
-    _, _, element_count, _ = PAGE.unpack_from(page)
-    end = PAGE.size + element_count * ELEMENT_BYTES
-    if end > len(page):
+    _, _, element_count, _ = PAGE_HEADER.unpack_from(page)
+    end_offset = PAGE_HEADER.size + element_count * ELEMENT_BYTES
+    if end_offset > len(page):
         raise Corrupt("a page has more elements than fit into it")
-    return page[PAGE.size : end]
+    return page[PAGE_HEADER.size : end_offset]
 
 
 def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """The flags, key and value of each element."""
-    if len(page) < PAGE.size or _page_kind(page) != LEAF:
+    if len(page) < PAGE_HEADER.size or _page_kind(page) != LEAF_PAGE:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
     elements = _element_table(page)
-    element_start, end = PAGE.size, PAGE.size + len(elements)
-    for flags, offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(elements):
-        start = element_start + offset
-        value_start = start + key_bytes
-        if start < end or value_start + value_bytes > len(page):
+    element_offset, end_offset = PAGE_HEADER.size, PAGE_HEADER.size + len(elements)
+    for flags, relative_offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(elements):
+        key_offset = element_offset + relative_offset
+        value_offset = key_offset + key_bytes
+        if key_offset < end_offset or value_offset + value_bytes > len(page):
             raise Corrupt("an element overlaps another element or exceeds its page")
-        element_start, end = element_start + ELEMENT_BYTES, value_start + value_bytes
-        yield flags, page[start:value_start], page[value_start:end]
+        element_offset, end_offset = element_offset + ELEMENT_BYTES, value_offset + value_bytes
+        yield flags, page[key_offset:value_offset], page[value_offset:end_offset]

@@ -15,24 +15,24 @@ from itertools import chain
 from typing import Final, TypeAlias
 
 from danube_raft.etcd_file.bolt_pages import (
-    BRANCH,
     BRANCH_ELEMENT,
-    BUCKET,
+    BRANCH_PAGE,
+    BUCKET_FLAG,
+    BUCKET_HEADER,
     ELEMENT_BYTES,
-    FREELIST,
-    INITIAL_TRANSACTION,
-    IS_BUCKET,
-    LEAF,
+    FREELIST_PAGE,
+    INITIAL_TRANSACTION_ID,
     LEAF_ELEMENT,
+    LEAF_PAGE,
     MAGIC,
-    META,
-    PAGE,
+    META_PAGE,
+    PAGE_HEADER,
     VERSION,
     BoltMeta,
 )
 
 PAGE_BYTES: Final = 4_096
-_FREELIST_PAGE: Final = 2
+_FREELIST_PAGE_NUMBER: Final = 2
 
 Item: TypeAlias = tuple[bytes, bytes]
 Buckets: TypeAlias = Mapping[bytes, Callable[[], Iterable[Item]]]
@@ -43,13 +43,25 @@ def write_bolt(buckets: Buckets) -> tuple[int, Iterator[bytes]]:
     """The size of the database in bytes, and the parts of the file: the database, then its SHA-256."""
     counting_pass = _PageGenerator()
     deque(counting_pass.bucket_pages(buckets), maxlen=0)
-    meta = BoltMeta(MAGIC, VERSION, PAGE_BYTES, 0, counting_pass.root, 0, _FREELIST_PAGE, counting_pass.next_page, 0)
-    head = [
-        _pack_page(0, META, 0, meta.pack()),
-        _pack_page(1, META, 0, meta._replace(transaction=INITIAL_TRANSACTION).pack()),
-        _pack_page(_FREELIST_PAGE, FREELIST, 0, b""),
+    meta = BoltMeta(
+        MAGIC,
+        VERSION,
+        PAGE_BYTES,
+        0,
+        counting_pass.root_page,
+        0,
+        _FREELIST_PAGE_NUMBER,
+        counting_pass.next_page_number,
+        0,
+    )
+    leading_pages = [
+        _pack_page(0, META_PAGE, 0, meta.pack()),
+        _pack_page(1, META_PAGE, 0, meta._replace(transaction_id=INITIAL_TRANSACTION_ID).pack()),
+        _pack_page(_FREELIST_PAGE_NUMBER, FREELIST_PAGE, 0, b""),
     ]
-    return counting_pass.next_page * PAGE_BYTES, _append_sha256(chain(head, _PageGenerator().bucket_pages(buckets)))
+    return counting_pass.next_page_number * PAGE_BYTES, _append_sha256(
+        chain(leading_pages, _PageGenerator().bucket_pages(buckets))
+    )
 
 
 def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -61,8 +73,10 @@ def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _pack_page(page_number: int, kind: int, element_count: int, body: bytes) -> bytes:
-    overflow = (PAGE.size + len(body) - 1) // PAGE_BYTES
-    return (PAGE.pack(page_number, kind, element_count, overflow) + body).ljust((1 + overflow) * PAGE_BYTES, b"\0")
+    overflow_pages = (PAGE_HEADER.size + len(body) - 1) // PAGE_BYTES
+    return (PAGE_HEADER.pack(page_number, kind, element_count, overflow_pages) + body).ljust(
+        (1 + overflow_pages) * PAGE_BYTES, b"\0"
+    )
 
 
 def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
@@ -70,63 +84,63 @@ def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
 
     A page has at least two if there are two, because bbolt panics when it rebalances an only child.
     """
-    previous_group: list[Item] = []
-    group: list[Item] = []
-    used_bytes = PAGE.size
+    previous_page_items: list[Item] = []
+    page_items: list[Item] = []
+    used_bytes = PAGE_HEADER.size
     for item in items:
         key, value = item
         size = ELEMENT_BYTES + len(key) + len(value)
-        if used_bytes + size > PAGE_BYTES and len(group) >= 2:
-            if previous_group:
-                yield previous_group
-            previous_group, group, used_bytes = group, [], PAGE.size
-        group.append(item)
+        if used_bytes + size > PAGE_BYTES and len(page_items) >= 2:
+            if previous_page_items:
+                yield previous_page_items
+            previous_page_items, page_items, used_bytes = page_items, [], PAGE_HEADER.size
+        page_items.append(item)
         used_bytes += size
-    if previous_group and len(group) >= 2:
-        yield from (previous_group, group)
+    if previous_page_items and len(page_items) >= 2:
+        yield from (previous_page_items, page_items)
     else:
-        yield previous_group + group
+        yield previous_page_items + page_items
 
 
 class _PageGenerator:
     """Generates pages, and numbers them in that order."""
 
     def __init__(self) -> None:
-        self.next_page = _FREELIST_PAGE + 1
-        self.root = 0
+        self.next_page_number = _FREELIST_PAGE_NUMBER + 1
+        self.root_page = 0
 
     def bucket_pages(self, buckets: Buckets) -> Iterator[bytes]:
         headers = []
         for name in sorted(buckets):
-            root = yield from self._tree_pages(buckets[name](), 0)
-            headers.append((name, BUCKET.pack(root, 0)))
-        self.root = yield from self._tree_pages(headers, IS_BUCKET)
+            root_page = yield from self._tree_pages(buckets[name](), 0)
+            headers.append((name, BUCKET_HEADER.pack(root_page, 0)))
+        self.root_page = yield from self._tree_pages(headers, BUCKET_FLAG)
 
     def _tree_pages(self, items: Iterable[Item], flags: int) -> Generator[bytes, None, int]:
         """Yield the pages of a tree, and return the number of its root."""
-        level: list[tuple[bytes, int]] = []
-        for group in _split_into_pages(items):
-            first_key, _ = group[0] if group else (b"", b"")
-            level.append((first_key, self.next_page))
-            elements, offset = [], ELEMENT_BYTES * len(group)
-            for key, value in group:
+        level_pages: list[tuple[bytes, int]] = []
+        for page_items in _split_into_pages(items):
+            first_key, _ = page_items[0] if page_items else (b"", b"")
+            level_pages.append((first_key, self.next_page_number))
+            elements, offset = [], ELEMENT_BYTES * len(page_items)
+            for key, value in page_items:
                 elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
                 offset += len(key) + len(value) - ELEMENT_BYTES
-            yield self._pack_next_page(LEAF, elements, chain.from_iterable(group))
-        while len(level) > 1:
-            children, level = dict(level), []
-            for group in _split_into_pages((key, b"") for key in children):
-                first_key, _ = group[0]
-                level.append((first_key, self.next_page))
-                elements, offset = [], ELEMENT_BYTES * len(group)
-                for key, _ in group:
+            yield self._pack_next_page(LEAF_PAGE, elements, chain.from_iterable(page_items))
+        while len(level_pages) > 1:
+            children, level_pages = dict(level_pages), []
+            for page_items in _split_into_pages((key, b"") for key in children):
+                first_key, _ = page_items[0]
+                level_pages.append((first_key, self.next_page_number))
+                elements, offset = [], ELEMENT_BYTES * len(page_items)
+                for key, _ in page_items:
                     elements.append(BRANCH_ELEMENT.pack(offset, len(key), children[key]))
                     offset += len(key) - ELEMENT_BYTES
-                yield self._pack_next_page(BRANCH, elements, chain.from_iterable(group))
-        _, root_page = level[0]
+                yield self._pack_next_page(BRANCH_PAGE, elements, chain.from_iterable(page_items))
+        _, root_page = level_pages[0]
         return root_page
 
     def _pack_next_page(self, kind: int, elements: list[bytes], data: Iterable[bytes]) -> bytes:
-        page = _pack_page(self.next_page, kind, len(elements), b"".join([*elements, *data]))
-        self.next_page += len(page) // PAGE_BYTES
+        page = _pack_page(self.next_page_number, kind, len(elements), b"".join([*elements, *data]))
+        self.next_page_number += len(page) // PAGE_BYTES
         return page

@@ -25,22 +25,22 @@ ALARMS: Final = b"alarm"
 MEMBERSHIP_BUCKETS: Final = (ALARMS, b"cluster", b"members", b"members_removed")
 """Buckets that describe the members of one cluster. They are never converted."""
 
-INDEX: Final = b"consistent_index"
-TERM: Final = b"term"
-FINISHED_COMPACTION: Final = b"finishedCompactRev"
-SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
-STORAGE_VERSION: Final = b"storageVersion"
-AUTH_ENABLED: Final = b"authEnabled"
-AUTH_REVISION: Final = b"authRevision"
+CONSISTENT_INDEX_KEY: Final = b"consistent_index"
+TERM_KEY: Final = b"term"
+FINISHED_COMPACTION_KEY: Final = b"finishedCompactRev"
+SCHEDULED_COMPACTION_KEY: Final = b"scheduledCompactRev"
+STORAGE_VERSION_KEY: Final = b"storageVersion"
+AUTH_ENABLED_KEY: Final = b"authEnabled"
+AUTH_REVISION_KEY: Final = b"authRevision"
 
-REVISION: Final = struct.Struct(">QcQ")
-TOMBSTONE: Final = b"t"
+REVISION_STRUCT: Final = struct.Struct(">QcQ")
+TOMBSTONE_SUFFIX: Final = b"t"
 MAX_QUOTED_BYTES: Final = 100
 
 
-def pack_revision(main: int, position: int = 0) -> bytes:
+def pack_revision(main_revision: int, sub_revision: int = 0) -> bytes:
     """A revision as etcd stores it."""
-    return REVISION.pack(main, b"_", position)
+    return REVISION_STRUCT.pack(main_revision, b"_", sub_revision)
 
 
 def quote_name(name: bytes) -> str:

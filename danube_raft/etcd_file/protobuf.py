@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from danube_raft.errors import Corrupt
 
-_VARINT: Final = 0
-_BYTES: Final = 2
+_WIRE_TYPE_VARINT: Final = 0
+_WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
 
 
@@ -24,20 +24,20 @@ def decode(data: bytes, *defaults: int | bytes | list[bytes]) -> list[Any]:
     offset, size = 0, len(data)
     try:
         while offset < size:
-            tag, number = data[offset], data[offset + 1]
+            tag, varint = data[offset], data[offset + 1]
             offset += 2
-            if number > 0x7F:
-                number, offset = _decode_long_varint(data, offset, number)
+            if varint > 0x7F:
+                varint, offset = _decode_long_varint(data, offset, varint)
             field_index = (tag >> 3) - 1
-            kind = type(fields[field_index])
-            if field_index < 0 or tag & 7 != (_VARINT if kind is int else _BYTES):
+            field_type = type(fields[field_index])
+            if field_index < 0 or tag & 7 != (_WIRE_TYPE_VARINT if field_type is int else _WIRE_TYPE_BYTES):
                 raise Corrupt("a protobuf field has the wrong type")
-            if kind is int:
-                fields[field_index] = number
+            if field_type is int:
+                fields[field_index] = varint
                 continue
-            value = data[offset : offset + number]
-            offset += number
-            if kind is list:
+            value = data[offset : offset + varint]
+            offset += varint
+            if field_type is list:
                 fields[field_index].append(value)
             else:
                 fields[field_index] = value
@@ -68,10 +68,10 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
         if not field:
             continue
         if isinstance(field, int):
-            _append_varint(data, tag | _VARINT, field)
+            _append_varint(data, tag | _WIRE_TYPE_VARINT, field)
             continue
         for item in field if isinstance(field, list) else (field,):
-            _append_varint(data, tag | _BYTES, len(item))
+            _append_varint(data, tag | _WIRE_TYPE_BYTES, len(item))
             data += item
     return bytes(data)
 

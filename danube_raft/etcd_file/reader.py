@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
-from danube_raft.etcd_file.bolt_pages import INITIAL_TRANSACTION
+from danube_raft.etcd_file.bolt_pages import INITIAL_TRANSACTION_ID
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.etcd_file.revisions import RevisionReader, shrink_history
@@ -41,9 +41,9 @@ from danube_raft.wire.passwords import COST_MAX, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
-REWRITABLE_BYTES: Final = REQUEST_BYTES - 128
+MAX_REWRITABLE_BYTES: Final = REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put, together with the other fields of the request."""
-LISTED_KEYS: Final = 10
+MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
 
 
@@ -85,11 +85,11 @@ def _read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
 
 
 def _check_version(meta: Mapping[bytes, bytes]) -> None:
-    match = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION, b""))
+    match = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION_KEY, b""))
     if match and (int(match[1]), int(match[2])) > NEWEST_STORAGE_VERSION:
-        newest = ".".join(map(str, NEWEST_STORAGE_VERSION))
+        newest_version = ".".join(map(str, NEWEST_STORAGE_VERSION))
         raise NewerFormat(
-            f"it has etcd storage version {match[0].decode()}, but this release reads only up to {newest}"
+            f"it has etcd storage version {match[0].decode()}, but this release reads only up to {newest_version}"
         )
 
 
@@ -100,9 +100,9 @@ class _MachineBuilder:
         self._file = file
         has_supplement = file.has_bucket(supplement.BUCKET)
         self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
-        self._is_original = has_supplement and file.meta.transaction <= INITIAL_TRANSACTION
+        self._is_untouched_by_etcd = has_supplement and file.meta.transaction_id <= INITIAL_TRANSACTION_ID
         self._machine = Machine()
-        self._unsupported: list[str] = []
+        self._unsupported_reasons: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
 
@@ -111,38 +111,40 @@ class _MachineBuilder:
         self._warn_about_file()
         meta = dict(file.items(buckets.META))
         _check_version(meta)
-        machine.applied_index = max(1, _read_meta_integer(meta, buckets.INDEX))
-        machine.applied_term = max(1, _read_meta_integer(meta, buckets.TERM))
+        machine.applied_index = max(1, _read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
+        machine.applied_term = max(1, _read_meta_integer(meta, buckets.TERM_KEY))
         machine.cluster_ms = saved_state.cluster_ms
         machine.set_feature_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
-        etcd_compaction = max(
-            _read_meta_integer(meta, buckets.FINISHED_COMPACTION),
-            _read_meta_integer(meta, buckets.SCHEDULED_COMPACTION),
+        etcd_compact_revision = max(
+            _read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),
+            _read_meta_integer(meta, buckets.SCHEDULED_COMPACTION_KEY),
         )
-        compaction_revision = saved_state.compaction_revision if self._is_original else max(0, etcd_compaction - 1)
+        compaction_revision = (
+            saved_state.compaction_revision if self._is_untouched_by_etcd else max(0, etcd_compact_revision - 1)
+        )
         machine.history = self._read_history(compaction_revision)
-        self._adjust_revisions(etcd_compaction)
+        self._adjust_revisions(etcd_compact_revision)
         self._warn_about_large_values()
-        accounts, leases = auth.read_accounts(file, self._unsupported), self._read_leases()
+        accounts, leases = auth.read_accounts(file, self._unsupported_reasons), self._read_leases()
         self._warn_about_passwords(accounts)
         self._repair_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
         machine.users = Users.from_history(machine.history, USERS_PREFIX)
         machine.users.attach_accounts(accounts)
         self._attach_keys_to_leases(leases)
-        if self._is_original:
+        if self._is_untouched_by_etcd:
             machine.sessions = Sessions.restore(
                 (session.id, session.used_ms, session.low_water, dict(session.results))
                 for session in saved_state.sessions
             )
-        self._fit_quota(compaction_revision)
-        cluster_id = saved_state.cluster_id if self._is_original else 0
+        self._shrink_history_to_quota(compaction_revision)
+        cluster_id = saved_state.cluster_id if self._is_untouched_by_etcd else 0
         return EtcdFile(
             machine,
             cluster_id,
             file.size,
             file.sha256,
-            tuple(self._unsupported),
+            tuple(self._unsupported_reasons),
             tuple(self._warnings),
             self._unsupported_keys,
         )
@@ -169,37 +171,43 @@ class _MachineBuilder:
                 )
 
     def _warn_about_large_values(self) -> None:
-        oversized = sorted(
+        oversized_keys = sorted(
             (key_bytes(key), len(value))
             for key, record in self._machine.history.records.items()
-            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > REWRITABLE_BYTES
+            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_REWRITABLE_BYTES
         )
-        consequence = (
+        warning_suffix = (
             f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
         )
-        for key, size in oversized[:LISTED_KEYS]:
-            self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {consequence}")
-        if len(oversized) > LISTED_KEYS:
-            self._warnings.append(f"the values of {len(oversized) - LISTED_KEYS} more keys {consequence}")
+        for key, size in oversized_keys[:MAX_KEYS_IN_WARNINGS]:
+            self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {warning_suffix}")
+        if len(oversized_keys) > MAX_KEYS_IN_WARNINGS:
+            self._warnings.append(
+                f"the values of {len(oversized_keys) - MAX_KEYS_IN_WARNINGS} more keys {warning_suffix}"
+            )
 
     def _read_history(self, compaction_revision: int) -> History:
         reader = RevisionReader(self._supplement.revision, dict(self._supplement.created_ms))
-        history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_original)
-        self._unsupported += [f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported.items()]
-        self._unsupported_keys = frozenset(reader.unsupported)
-        if skipped_count := reader.skipped_versions - len(reader.unsupported):
+        history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_untouched_by_etcd)
+        self._unsupported_reasons += [
+            f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported_reasons.items()
+        ]
+        self._unsupported_keys = frozenset(reader.unsupported_reasons)
+        if skipped_count := reader.skipped_version_count - len(reader.unsupported_reasons):
             self._warnings.append(f"the history lacks {skipped_count} past versions of oversized or reserved keys")
         return history
 
-    def _adjust_revisions(self, etcd_compaction: int) -> None:
+    def _adjust_revisions(self, etcd_compact_revision: int) -> None:
         """Apply etcd's compaction revision.
 
         For a node's file, this reverses `etcd_compaction_revision`.
         """
         history = self._machine.history
-        history.revision = self._supplement.revision if self._is_original else max(history.revision, etcd_compaction)
-        if self._is_original and etcd_compaction > history.events_complete_after + 1:
-            history.gap_revision = max(history.gap_revision, min(etcd_compaction, history.revision))
+        history.revision = (
+            self._supplement.revision if self._is_untouched_by_etcd else max(history.revision, etcd_compact_revision)
+        )
+        if self._is_untouched_by_etcd and etcd_compact_revision > history.events_complete_after + 1:
+            history.gap_revision = max(history.gap_revision, min(etcd_compact_revision, history.revision))
 
     def _read_leases(self) -> dict[int, LeaseState]:
         saved_leases = {details.id: details for details in self._supplement.leases}
@@ -213,7 +221,7 @@ class _MachineBuilder:
             if saved_lease is not None and ttl_seconds(saved_lease.ttl_ms) == ttl_s:
                 lease.ttl_ms, lease.owner = saved_lease.ttl_ms, saved_lease.owner
             lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
-            if saved_lease is not None and self._is_original:
+            if saved_lease is not None and self._is_untouched_by_etcd:
                 lease.deadline_ms = saved_lease.deadline_ms
             lease.heap_deadline_ms = lease.deadline_ms
             leases[lease_id] = lease
@@ -232,10 +240,10 @@ class _MachineBuilder:
     def _repair_keys(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
         """Rewrite reserved keys that differ from the supplement, and keys whose lease is missing, in one revision."""
         history = self._machine.history
-        repairs: dict[AnyKey, bytes | None] = {}
+        repaired_values: dict[AnyKey, bytes | None] = {}
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
-                repairs[key] = record[VALUE]
+                repaired_values[key] = record[VALUE]
                 self._warnings.append(
                     f"key {quote_name(key_bytes(key))} is rewritten without its lease, which etcd has lost"
                 )
@@ -243,31 +251,31 @@ class _MachineBuilder:
             counter = history.records.get(COUNTERS_PREFIX + name)
             value = b"" if counter is None else counter[VALUE] or b""
             stored_id = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
-            repairs[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, stored_id), MAX_INTEGER)
-            repairs[COUNTER_MARKS_PREFIX + name] = b""
+            repaired_values[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, stored_id), MAX_INTEGER)
+            repaired_values[COUNTER_MARKS_PREFIX + name] = b""
         for name, user in users.items():
             for key in keys_to_write(history, name):
-                repairs[key] = None if user is None else user.to_json()
-        self._check_reserved(repairs)
+                repaired_values[key] = None if user is None else user.to_json()
+        self._check_reserved_keys(repaired_values)
         revision = history.revision + 1
-        for key, new_value in repairs.items():
+        for key, new_value in repaired_values.items():
             old_record = history.records.get(key)
             if new_value is None:
                 history.delete(() if old_record is None else (key,), revision)
             elif old_record is None or (old_record[VALUE], old_record[LEASE]) != (new_value, 0):
                 history.put(old_record, next_version(old_record, key, new_value, revision, 0, 0))
 
-    def _check_reserved(self, expected_keys: Mapping[AnyKey, object]) -> None:
+    def _check_reserved_keys(self, expected_keys: Mapping[AnyKey, object]) -> None:
         for prefix in (USERS_PREFIX, COUNTER_MARKS_PREFIX):
             for key in self._machine.history.keys(*prefix_range(prefix)):
                 if key not in expected_keys:
                     raise Corrupt(f"the reserved key {quote_name(key_bytes(key))} belongs to no user or counter")
 
-    def _fit_quota(self, compaction_revision: int) -> None:
+    def _shrink_history_to_quota(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
         shrink_history(history, limits.MAX_STATE_BYTES - (machine.state_bytes - history.state_bytes))
         # A full store of danube-raft may exceed the quota slightly, and its backup must still be restorable.
-        if machine.state_bytes >= limits.MAX_STATE_BYTES and not self._is_original:
+        if machine.state_bytes >= limits.MAX_STATE_BYTES and not self._is_untouched_by_etcd:
             raise NoSpace(
                 f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
                 f"{limits.MAX_STATE_BYTES}; delete keys in etcd and take another snapshot"

@@ -20,7 +20,7 @@ from typing import Final
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import protobuf
-from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, quote_name
+from danube_raft.etcd_file.buckets import REVISION_STRUCT, TOMBSTONE_SUFFIX, pack_revision, quote_name
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
@@ -34,14 +34,14 @@ MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
 
 They are kept as long as a transaction can return them.
 """
-_RESERVED: Final = tuple(map(str.encode, RESERVED_PREFIXES))
+_RESERVED_KEY_PREFIXES: Final = tuple(map(str.encode, RESERVED_PREFIXES))
 
 
 def _versions_in_order(history: History) -> Iterator[Record]:
     compaction_revision = history.compaction_revision
     base_versions = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
-    compacted = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
-    return chain(sorted(compacted, key=itemgetter(MOD_REVISION)), history.events)
+    compacted_versions = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
+    return chain(sorted(compacted_versions, key=itemgetter(MOD_REVISION)), history.events)
 
 
 def etcd_compaction_revision(history: History) -> int:
@@ -56,13 +56,13 @@ def etcd_compaction_revision(history: History) -> int:
 
 def encode_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket."""
-    last_revision = position = 0
+    last_revision = sub_revision = 0
     for key, value, create_revision, revision, version, lease, _ in _versions_in_order(history):
-        position = position + 1 if revision == last_revision else 0
+        sub_revision = sub_revision + 1 if revision == last_revision else 0
         last_revision = revision
-        revision_key = pack_revision(revision, position)
+        revision_key = pack_revision(revision, sub_revision)
         if value is None:
-            yield revision_key + TOMBSTONE, protobuf.encode(key_bytes(key))
+            yield revision_key + TOMBSTONE_SUFFIX, protobuf.encode(key_bytes(key))
         else:
             yield revision_key, protobuf.encode(key_bytes(key), create_revision, revision, version, value, lease)
     newest_revision = max(history.revision, etcd_compaction_revision(history))
@@ -80,20 +80,20 @@ class RevisionReader:
     get 0, which means unknown.
     """
 
-    def __init__(self, trusted_revision: int, created_ms: Mapping[int, int]) -> None:
+    def __init__(self, trusted_revision: int, created_ms_by_revision: Mapping[int, int]) -> None:
         self._trusted_revision = trusted_revision
-        self._created_ms = created_ms
-        self._revision = 1
+        self._created_ms_by_revision = created_ms_by_revision
+        self._last_revision = 1
         self._gap_revision = 0
-        self.unsupported: dict[bytes, str] = {}
+        self.unsupported_reasons: dict[bytes, str] = {}
         """By key: why its present version is left out."""
-        self.skipped_versions = 0
+        self.skipped_version_count = 0
         """All versions that are left out, present and past."""
 
     def read(
-        self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int, is_original: bool = False
+        self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int, is_untouched_by_etcd: bool = False
     ) -> History:
-        """Build the history. `is_original` means that etcd has never opened the file. Raises Corrupt."""
+        """Build the history. `is_untouched_by_etcd` means that etcd has never opened the file. Raises Corrupt."""
         versions = self._decode_versions(items)
         records: dict[AnyKey, Record] = {}
         # etcd has dropped the versions that its oldest events replaced, so those events cannot be replayed.
@@ -108,46 +108,49 @@ class RevisionReader:
                 records.pop(version[KEY], None)
             else:
                 records[version[KEY]] = version
-        chains = {key: [records.pop(key)] for key in oldest_events if key in records}
+        version_chains = {key: [records.pop(key)] for key in oldest_events if key in records}
         for key, event in oldest_events.items():
             if event[VALUE] is None:
-                chains.setdefault(key, []).append(event)
+                version_chains.setdefault(key, []).append(event)
             else:
                 records[key] = event
         revision = max(1, compaction_revision + bool(oldest_events))
-        history = History.restore(revision, compaction_revision, records, chains, list(oldest_events.values()))
-        _replay(history, versions)
-        history.revision = max(history.revision, self._revision)
+        history = History.restore(revision, compaction_revision, records, version_chains, list(oldest_events.values()))
+        _replay_versions(history, versions)
+        history.revision = max(history.revision, self._last_revision)
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
         is_imported = any(event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest_events.values())
-        if compaction_revision and (is_imported or not is_original):
+        if compaction_revision and (is_imported or not is_untouched_by_etcd):
             history.gap_revision = min(compaction_revision + 1, history.revision)
         history.gap_revision = max(history.gap_revision, self._gap_revision)
         return history
 
     def _decode_versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
         for revision_key, data in items:
-            if len(revision_key) < REVISION.size or revision_key[REVISION.size :] not in (b"", TOMBSTONE):
+            if len(revision_key) < REVISION_STRUCT.size or revision_key[REVISION_STRUCT.size :] not in (
+                b"",
+                TOMBSTONE_SUFFIX,
+            ):
                 raise Corrupt(f"{quote_name(revision_key)} is not a revision")
-            revision, _, _ = REVISION.unpack_from(revision_key)
-            if not self._revision <= revision <= MAX_INTEGER // 2:
+            revision, _, _ = REVISION_STRUCT.unpack_from(revision_key)
+            if not self._last_revision <= revision <= MAX_INTEGER // 2:
                 raise Corrupt(f"revision {revision} is out of range")
-            self._revision = revision
+            self._last_revision = revision
             if not data:
                 continue
             key, create_revision, mod_revision, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
-            if self.unsupported and self.unsupported.pop(key, None) == _oversized_reason():
+            if self.unsupported_reasons and self.unsupported_reasons.pop(key, None) == _oversized_reason():
                 self._gap_revision = revision
-            if len(revision_key) > REVISION.size:
+            if len(revision_key) > REVISION_STRUCT.size:
                 yield tombstone(to_key(key), revision)
             elif not (key and 0 < create_revision <= mod_revision == revision and 0 < version <= MAX_INTEGER):
                 raise Corrupt(f"the key at revision {revision} is empty or has invalid revisions")
             elif reason := self._unsupported_reason(key, value, revision):
-                self.unsupported[key] = reason
-                self.skipped_versions += 1
+                self.unsupported_reasons[key] = reason
+                self.skipped_version_count += 1
                 yield tombstone(to_key(key), revision)
             else:
-                created_ms = self._created_ms.get(create_revision, 0)
+                created_ms = self._created_ms_by_revision.get(create_revision, 0)
                 yield to_key(key), value, create_revision, revision, version, lease, created_ms
 
     def _unsupported_reason(self, key: bytes, value: bytes, revision: int) -> str:
@@ -155,7 +158,7 @@ class RevisionReader:
             return f"it is longer than {MAX_KEY_BYTES} bytes"
         if len(value) > MAX_VALUE_BYTES:
             return _oversized_reason()
-        if revision > self._trusted_revision and key.startswith(_RESERVED):
+        if revision > self._trusted_revision and key.startswith(_RESERVED_KEY_PREFIXES):
             return "its prefix is reserved"
         return ""
 
@@ -164,27 +167,27 @@ def _oversized_reason() -> str:
     return f"its value is larger than {MAX_VALUE_BYTES} bytes"
 
 
-def _replay(history: History, versions: Iterable[Record]) -> None:
+def _replay_versions(history: History, versions: Iterable[Record]) -> None:
     changed_keys: set[AnyKey] = set()
-    has_duplicate = False
+    has_duplicate_key = False
     for version in versions:
         key, revision = version[KEY], version[MOD_REVISION]
         if revision > history.revision:
-            if has_duplicate:
+            if has_duplicate_key:
                 history.compact(history.revision)
             shrink_history(history, limits.MAX_STATE_BYTES)
             changed_keys.clear()
-            has_duplicate = False
-        old = history.records.get(key)
+            has_duplicate_key = False
+        old_record = history.records.get(key)
         if version[VALUE] is not None:
-            history.put(old, version if old is None else (old[KEY], *version[1:]))
-        elif old is not None:
+            history.put(old_record, version if old_record is None else (old_record[KEY], *version[1:]))
+        elif old_record is not None:
             history.delete((key,), revision)
         else:
             continue
-        has_duplicate |= key in changed_keys
+        has_duplicate_key |= key in changed_keys
         changed_keys.add(key)
-    if has_duplicate:
+    if has_duplicate_key:
         history.compact(history.revision)
 
 

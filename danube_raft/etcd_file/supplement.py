@@ -27,9 +27,9 @@ from danube_raft.wire import codec
 from danube_raft.wire.commands import SessionId
 
 BUCKET: Final = b"danube-raft"
-FORMAT: Final = 1
-BLOCK_ITEMS: Final = 1_000
-_HEADER_FIELDS: Final = 5
+FORMAT_VERSION: Final = 1
+ITEMS_PER_BLOCK: Final = 1_000
+_HEADER_FIELD_COUNT: Final = 5
 
 
 class LeaseDetails(NamedTuple):
@@ -83,26 +83,26 @@ class Supplement(NamedTuple):
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
-        sections: list[Any] = [(FORMAT, *self[:_HEADER_FIELDS]), *self[_HEADER_FIELDS:]]
-        for section, items in enumerate(sections):
-            for block, start in enumerate(range(0, len(items), BLOCK_ITEMS)):
-                data = codec.pack(items[start : start + BLOCK_ITEMS])
-                yield bytes((section,)) + block.to_bytes(4), crc32(data).to_bytes(4) + data
+        sections: list[Any] = [(FORMAT_VERSION, *self[:_HEADER_FIELD_COUNT]), *self[_HEADER_FIELD_COUNT:]]
+        for section_number, items in enumerate(sections):
+            for block_number, start_index in enumerate(range(0, len(items), ITEMS_PER_BLOCK)):
+                data = codec.pack(items[start_index : start_index + ITEMS_PER_BLOCK])
+                yield bytes((section_number,)) + block_number.to_bytes(4), crc32(data).to_bytes(4) + data
 
 
 def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
     """Decode the bucket. Raises Corrupt or NewerFormat."""
-    sections: list[list[Any]] = [[] for _ in range(1 + len(Supplement._fields) - _HEADER_FIELDS)]
+    sections: list[list[Any]] = [[] for _ in range(1 + len(Supplement._fields) - _HEADER_FIELD_COUNT)]
     try:
         for key, value in items:
             codec.expect(crc32(value[4:]).to_bytes(4) == value[:4], "checksum mismatch")
             section = sections[key[0]]
-            codec.expect(int.from_bytes(key[1:]) * BLOCK_ITEMS == len(section), "a block is missing")
+            codec.expect(int.from_bytes(key[1:]) * ITEMS_PER_BLOCK == len(section), "a block is missing")
             section += codec.unpack(value[4:])
-            if sections[0][0] > FORMAT:
+            if sections[0][0] > FORMAT_VERSION:
                 raise NewerFormat(
                     f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to "
-                    f"{FORMAT}"
+                    f"{FORMAT_VERSION}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
         _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id = header

@@ -37,7 +37,7 @@ def write_etcd_file(machine: Machine, cluster_id: int) -> tuple[int, Iterator[by
     The machine must not change until the last part is taken.
     """
     accounts, recorded_users = auth.convert_paths_to_roles(machine.users)
-    content: Buckets = {
+    bucket_contents: Buckets = {
         **dict.fromkeys(buckets.MEMBERSHIP_BUCKETS, tuple),
         buckets.KEYS: partial(encode_revisions, machine.history),
         buckets.LEASES: partial(_encode_leases, machine),
@@ -47,7 +47,7 @@ def write_etcd_file(machine: Machine, cluster_id: int) -> tuple[int, Iterator[by
         buckets.ROLES: partial(auth.encode_roles, accounts),
         supplement.BUCKET: _build_supplement(machine, cluster_id, recorded_users).items,
     }
-    return write_bolt(content)
+    return write_bolt(bucket_contents)
 
 
 def ttl_seconds(ttl_ms: int) -> int:
@@ -61,10 +61,13 @@ def _encode_leases(machine: Machine) -> Iterator[Item]:
 
 
 def _encode_meta(machine: Machine) -> list[Item]:
-    items = {buckets.INDEX: machine.applied_index.to_bytes(8), buckets.TERM: machine.applied_term.to_bytes(8)}
+    items = {
+        buckets.CONSISTENT_INDEX_KEY: machine.applied_index.to_bytes(8),
+        buckets.TERM_KEY: machine.applied_term.to_bytes(8),
+    }
     if compaction_revision := etcd_compaction_revision(machine.history):
         revision = buckets.pack_revision(compaction_revision)
-        items |= {buckets.FINISHED_COMPACTION: revision, buckets.SCHEDULED_COMPACTION: revision}
+        items |= {buckets.FINISHED_COMPACTION_KEY: revision, buckets.SCHEDULED_COMPACTION_KEY: revision}
     return sorted(items.items())
 
 
@@ -73,7 +76,7 @@ def _lease_details(lease: LeaseState) -> LeaseDetails:
     return LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, lease.owner, key_hash)
 
 
-def _redact(result: Result) -> Result:
+def _strip_records(result: Result) -> Result:
     """A cached result without its records.
 
     A retry gets the same response as if the result had been too large to cache.
@@ -101,7 +104,9 @@ def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.Record
     leases = list(map(_lease_details, machine.leases.all()))
     # The ID of a session with a token is derived from the token secret, and cannot return after a restore.
     sessions = [
-        SavedSession(session_id, used_ms, low_water, [(serial, _redact(results[serial])) for serial in sorted(results)])
+        SavedSession(
+            session_id, used_ms, low_water, [(serial, _strip_records(results[serial])) for serial in sorted(results)]
+        )
         for session_id, used_ms, low_water, results in machine.sessions.export()
         if not _is_token_session(session_id)
     ]

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from danube_raft.grpc.exchange import Exchange, ignore
-from danube_raft.grpc.limits import MESSAGE_BYTES
+from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 from danube_raft.grpc.streams import Stream, encode_header_block
 
 _MESSAGE_PREFIX: Final = struct.Struct(">BI")
@@ -54,20 +54,20 @@ class _DecompressionError(Exception):
 
 
 def _decompress(data: bytes, encoding: str) -> bytes:
-    """Decompress a message, but never to more than `MESSAGE_BYTES`. Raises _DecompressionError."""
+    """Decompress a message, but never to more than `MAX_MESSAGE_BYTES`. Raises _DecompressionError."""
     if encoding == "identity":
         raise _DecompressionError(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
     if encoding != "gzip":
-        text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:64]}"; use gzip'
-        raise _DecompressionError(Status.UNIMPLEMENTED, text)
+        error_message = f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:64]}"; use gzip'
+        raise _DecompressionError(Status.UNIMPLEMENTED, error_message)
     decompressor = zlib.decompressobj(_GZIP_WBITS)
     try:
-        message = decompressor.decompress(data, MESSAGE_BYTES + 1)
+        message = decompressor.decompress(data, MAX_MESSAGE_BYTES + 1)
     except zlib.error as error:
         raise _DecompressionError(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
-    if len(message) > MESSAGE_BYTES:
-        text = f"grpc: received message after decompression larger than max {MESSAGE_BYTES}"
-        raise _DecompressionError(Status.RESOURCE_EXHAUSTED, text)
+    if len(message) > MAX_MESSAGE_BYTES:
+        error_message = f"grpc: received message after decompression larger than max {MAX_MESSAGE_BYTES}"
+        raise _DecompressionError(Status.RESOURCE_EXHAUSTED, error_message)
     if not decompressor.eof or decompressor.unused_data:
         raise _DecompressionError(Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member")
     return message
@@ -93,7 +93,7 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call that uses gRPC's message framing."""
 
-    __slots__ = ("_buffer", "_decode", "_is_open", "exchange", "on_end", "on_message")
+    __slots__ = ("_buffer", "_decode_message", "_has_sent_headers", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` parses the bytes of a message for `on_message`, and raises ValueError if they are malformed."""
@@ -101,29 +101,31 @@ class GrpcCall:
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
         self._buffer = b""
-        self._decode = decode
-        self._is_open = False
+        self._decode_message = decode
+        self._has_sent_headers = False
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
 
     def _receive(self, data: bytes) -> None:
         exchange = self.exchange
         data = self._buffer + data if self._buffer else data
-        offset, total = 0, len(data)
-        while (start := offset + _PREFIX_BYTES) <= total and not (exchange.is_finished or exchange.is_working):
-            is_compressed, size = _MESSAGE_PREFIX.unpack_from(data, offset)
-            if size > MESSAGE_BYTES:
-                text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES})"
-                self.finish(status=Status.RESOURCE_EXHAUSTED, text=text)
+        offset, total_bytes = 0, len(data)
+        while (payload_offset := offset + _PREFIX_BYTES) <= total_bytes and not (
+            exchange.is_finished or exchange.is_working
+        ):
+            is_compressed, payload_bytes = _MESSAGE_PREFIX.unpack_from(data, offset)
+            if payload_bytes > MAX_MESSAGE_BYTES:
+                error_message = f"grpc: received message larger than max ({payload_bytes} vs. {MAX_MESSAGE_BYTES})"
+                self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_message)
                 return
-            if start + size > total:
+            if payload_offset + payload_bytes > total_bytes:
                 break
-            offset = start + size
+            offset = payload_offset + payload_bytes
             try:
-                payload = data[start:offset]
+                payload = data[payload_offset:offset]
                 if is_compressed:
                     payload = _decompress(payload, exchange.headers.fields.get("grpc-encoding") or "identity")
-                message = self._decode(payload)
+                message = self._decode_message(payload)
             except _DecompressionError as error:
                 self.finish(status=error.status, text=str(error))
                 return
@@ -131,7 +133,7 @@ class GrpcCall:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
-        if offset == total and not self._buffer:
+        if offset == total_bytes and not self._buffer:
             return
         self._buffer = b"" if exchange.is_finished or exchange.is_working else data[offset:]
         if not exchange.set_partial_bytes(len(self._buffer)) and self._buffer:
@@ -143,11 +145,11 @@ class GrpcCall:
         self.on_end()
 
     def open(self) -> None:
-        self._is_open = True
+        self._has_sent_headers = True
         self.exchange.send_headers(200, _RESPONSE_HEADERS)
 
     def send(self, message: bytes) -> None:
-        if not self._is_open:
+        if not self._has_sent_headers:
             self.open()
         self.exchange.write(_MESSAGE_PREFIX.pack(0, len(message)) + message)
 

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from danube_raft.grpc.headers import Headers
 
-Fields: TypeAlias = Mapping[str, str]
+HeaderFields: TypeAlias = Mapping[str, str]
 
 
 def ignore(*_: object) -> None:
@@ -36,6 +36,7 @@ class Exchange(ABC):
 
     __slots__ = (
         "caller",
+        "deadline_timer",
         "headers",
         "is_finished",
         "is_working",
@@ -43,7 +44,6 @@ class Exchange(ABC):
         "on_data",
         "on_end",
         "on_sent",
-        "timer",
     )
 
     def __init__(self, headers: Headers, caller: Caller) -> None:
@@ -61,15 +61,15 @@ class Exchange(ABC):
         """Called once, when the response has been sent, the client has cancelled, or the connection is lost."""
         self.on_sent: Callable[[], None] = ignore
         """Called whenever all written data has been handed to the transport."""
-        self.timer: TimerHandle | None = None
+        self.deadline_timer: TimerHandle | None = None
         """Enforces the deadline of the request. It is cancelled when the exchange closes."""
 
     def notify_closed(self) -> None:
         """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC."""
         on_close = self.on_close
         self.on_data = self.on_end = self.on_close = self.on_sent = ignore
-        if self.timer is not None:
-            self.timer.cancel()
+        if self.deadline_timer is not None:
+            self.deadline_timer.cancel()
         on_close()
 
     def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
@@ -77,7 +77,7 @@ class Exchange(ABC):
         return True
 
     @abstractmethod
-    def send_headers(self, status: int, fields: Fields) -> None:
+    def send_headers(self, status: int, fields: HeaderFields) -> None:
         """Send the response status and headers."""
 
     @abstractmethod
@@ -85,10 +85,10 @@ class Exchange(ABC):
         """Send a chunk of the response body. It is buffered while the client is not reading."""
 
     @abstractmethod
-    def finish(self, trailers: Fields | None = None) -> None:
+    def finish(self, trailers: HeaderFields | None = None) -> None:
         """Complete the response."""
 
-    def finish_trailers_only(self, headers: Fields, trailers: Fields) -> None:
+    def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
         """End a response with status 200. If no headers were sent yet, they share one block with the trailers."""
         self.send_headers(200, {**headers, **trailers})
         self.finish(trailers)

@@ -11,9 +11,9 @@ FRAME_HEADER: Final = struct.Struct(">IBI")
 """Length << 8 | kind, flags, stream."""
 FRAME_HEADER_BYTES: Final = FRAME_HEADER.size
 UINT32: Final = struct.Struct(">I")
-SETTING: Final = struct.Struct(">HI")
+SETTING_STRUCT: Final = struct.Struct(">HI")
 WINDOW_MAX: Final = (1 << 31) - 1
-STREAM_MASK: Final = 0x7FFFFFFF
+STREAM_ID_MASK: Final = 0x7FFFFFFF
 
 
 class FrameType(IntEnum):
@@ -82,9 +82,9 @@ class StreamFault(Exception):
         self.code = code
 
 
-def pack_frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
+def pack_frame(frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> bytes:
     """Pack a frame."""
-    return FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream_id) + payload
+    return FRAME_HEADER.pack(len(payload) << 8 | frame_type, flags, stream_id) + payload
 
 
 def strip_padding(payload: bytes) -> bytes:

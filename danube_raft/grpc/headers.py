@@ -15,18 +15,18 @@ import hpack
 from hpack.huffman_table import decode_huffman
 
 from danube_raft.grpc.frames import ConnectionFault, ErrorCode
-from danube_raft.grpc.limits import HEADER_BYTES
+from danube_raft.grpc.limits import MAX_HEADER_BYTES
 
 CACHE_MAX_BLOCKS = 4_096
 CACHED_BLOCK_MAX_BYTES = 1_024
 """Longer blocks are not cached."""
-TABLE_UPDATE = 0x20
+TABLE_SIZE_UPDATE_PREFIX = 0x20
 """The high bits of the first byte of a dynamic table size update."""
-ZERO_TABLE_SIZE: Final = bytes((TABLE_UPDATE,))
+ZERO_TABLE_SIZE_UPDATE: Final = bytes((TABLE_SIZE_UPDATE_PREFIX,))
 """Starts each response block. A client that has lowered its table size rejects blocks until the server confirms the
 change (RFC 7541, 4.2)."""
 TIMEOUT_HEADER = "grpc-timeout"
-_UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
+_MS_PER_TIMEOUT_UNIT: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
 _STATIC_FIELDS: Final = {(":status", "200"): b"\x88"}
 _STATIC_NAMES: Final = {"content-type": b"\x0f\x10"}
 """Static table encodings of the headers that every response has (RFC 7541, appendix A)."""
@@ -51,7 +51,7 @@ def _huffman_encode_name(text: str) -> bytes:
     return bytes(block[1:-1])
 
 
-_TIMEOUT_NAME: Final = _huffman_encode_name(TIMEOUT_HEADER)
+_ENCODED_TIMEOUT_HEADER: Final = _huffman_encode_name(TIMEOUT_HEADER)
 
 
 class HeaderDecoder:
@@ -60,12 +60,12 @@ class HeaderDecoder:
     _cache: ClassVar[dict[bytes, Headers]] = {}
 
     def __init__(self) -> None:
-        self._decoder = hpack.Decoder(HEADER_BYTES)
-        self._has_table = True
+        self._decoder = hpack.Decoder(MAX_HEADER_BYTES)
+        self._has_dynamic_table = True
 
     def decode(self, block: bytes) -> Headers:
         """The headers of a block. Raises ConnectionFault."""
-        if self._has_table or not block or block[0] & 0xE0 == TABLE_UPDATE:
+        if self._has_dynamic_table or not block or block[0] & 0xE0 == TABLE_SIZE_UPDATE_PREFIX:
             return self._decode_uncached(block)
         headers = self._cache.get(block)
         if headers is not None:
@@ -87,56 +87,56 @@ class HeaderDecoder:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large") from None
         except (hpack.HPACKError, UnicodeDecodeError):
             raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded") from None
-        self._has_table = self._decoder.header_table_size > 0
-        by_name = dict(fields)
-        return Headers(by_name, _is_valid_request(fields), parse_timeout(by_name.get(TIMEOUT_HEADER, "")))
+        self._has_dynamic_table = self._decoder.header_table_size > 0
+        values_by_name = dict(fields)
+        return Headers(values_by_name, _is_valid_request(fields), parse_timeout(values_by_name.get(TIMEOUT_HEADER, "")))
 
 
 def _split_timeout(block: bytes) -> tuple[bytes, int | None]:
     """Split a block into its other headers and its timeout in milliseconds."""
-    name_offset = block.find(_TIMEOUT_NAME)
-    start = name_offset + len(_TIMEOUT_NAME)
+    name_offset = block.find(_ENCODED_TIMEOUT_HEADER)
+    length_offset = name_offset + len(_ENCODED_TIMEOUT_HEADER)
     # The name must follow a "literal with a new name" byte, and precede the length of a short value, which may be
     # Huffman-coded.
     if (
         name_offset < 1
         or block[name_offset - 1] not in (0x00, 0x10, 0x40)
-        or start >= len(block)
-        or block[start] & 0x7F == 0x7F
+        or length_offset >= len(block)
+        or block[length_offset] & 0x7F == 0x7F
     ):
         return block, None
-    end = start + 1 + (block[start] & 0x7F)
-    value = block[start + 1 : end]
+    end_offset = length_offset + 1 + (block[length_offset] & 0x7F)
+    value = block[length_offset + 1 : end_offset]
     try:
-        text = (decode_huffman(value) if block[start] & 0x80 else value).decode()
+        text = (decode_huffman(value) if block[length_offset] & 0x80 else value).decode()
     except (hpack.HPACKError, UnicodeDecodeError):
         return block, None
     timeout_ms = parse_timeout(text)
-    return (block, None) if timeout_ms is None else (block[: name_offset - 1] + block[end:], timeout_ms)
+    return (block, None) if timeout_ms is None else (block[: name_offset - 1] + block[end_offset:], timeout_ms)
 
 
 def parse_timeout(text: str) -> int | None:
     """Convert a `grpc-timeout` value such as `5S` to milliseconds. Returns None if it is invalid."""
     digits, unit = text[:-1], text[-1:]
-    if unit not in _UNITS_MS or not digits.isascii() or not digits.isdigit() or len(digits) > 8:
+    if unit not in _MS_PER_TIMEOUT_UNIT or not digits.isascii() or not digits.isdigit() or len(digits) > 8:
         return None
-    return max(1, int(int(digits) * _UNITS_MS[unit]))
+    return max(1, int(int(digits) * _MS_PER_TIMEOUT_UNIT[unit]))
 
 
 def _is_valid_request(fields: Iterable[tuple[str, str]]) -> bool:
     """Whether these headers are valid for a request (RFC 9113, 8.2 and 8.3)."""
-    seen_pseudo: set[str] = set()
+    seen_pseudo_headers: set[str] = set()
     has_regular_header = False
     for name, value in fields:
         if name[:1] == ":":
-            if has_regular_header or name in seen_pseudo or name not in _PSEUDO_HEADERS:
+            if has_regular_header or name in seen_pseudo_headers or name not in _PSEUDO_HEADERS:
                 return False
-            seen_pseudo.add(name)
+            seen_pseudo_headers.add(name)
         else:
             has_regular_header = True
             if name != name.lower() or name in _HTTP1_ONLY_HEADERS or (name == "te" and value != "trailers"):
                 return False
-    return {":method", ":scheme", ":path"} <= seen_pseudo and bool(dict(fields)[":path"])
+    return {":method", ":scheme", ":path"} <= seen_pseudo_headers and bool(dict(fields)[":path"])
 
 
 def encode_header(name: str, value: str) -> bytes:
@@ -150,9 +150,9 @@ def _encode_string(text: str) -> bytes:
     data = text.encode("latin-1")
     if len(data) < 0x7F:
         return bytes((len(data),)) + data
-    length_prefix, remainder = bytearray((0x7F,)), len(data) - 0x7F
-    while remainder >= 0x80:
-        length_prefix.append(remainder & 0x7F | 0x80)
-        remainder >>= 7
-    length_prefix.append(remainder)
+    length_prefix, remaining_length = bytearray((0x7F,)), len(data) - 0x7F
+    while remaining_length >= 0x80:
+        length_prefix.append(remaining_length & 0x7F | 0x80)
+        remaining_length >>= 7
+    length_prefix.append(remaining_length)
     return bytes(length_prefix) + data

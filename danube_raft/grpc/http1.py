@@ -9,10 +9,10 @@ from typing import Final
 import h11
 
 from danube_raft.grpc import limits
-from danube_raft.grpc.exchange import Caller, Exchange, Fields, RequestHandler
+from danube_raft.grpc.exchange import Caller, Exchange, HeaderFields, RequestHandler
 from danube_raft.grpc.headers import TIMEOUT_HEADER, Headers, parse_timeout
 
-REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
+REASON_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 class Http1Exchange(Exchange):
@@ -25,18 +25,18 @@ class Http1Exchange(Exchange):
         self._connection = connection
         self._has_sent_headers = False
 
-    def send_headers(self, status: int, fields: Fields) -> None:
+    def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self._has_sent_headers and not self.is_finished:
             self._has_sent_headers = True
             self._connection.send(
-                h11.Response(status_code=status, headers=list(fields.items()), reason=REASONS.get(status, ""))
+                h11.Response(status_code=status, headers=list(fields.items()), reason=REASON_PHRASES.get(status, ""))
             )
 
     def write(self, data: bytes) -> None:
         connection = self._connection
         if self.is_finished:
             return
-        if connection.unsent_bytes > limits.UNSENT_BYTES:
+        if connection.unsent_bytes > limits.MAX_UNSENT_BYTES:
             self.abort()
             connection.close()
             return
@@ -46,12 +46,12 @@ class Http1Exchange(Exchange):
         else:
             self.on_sent()
 
-    def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- HTTP/1.1 clients ignore trailers
+    def finish(self, trailers: HeaderFields | None = None) -> None:  # noqa: ARG002 -- HTTP/1.1 clients ignore trailers
         if not self.is_finished:
             self.is_finished = True
             self._connection.send(h11.EndOfMessage())
             self.notify_closed()
-            self._connection.next_request()
+            self._connection.start_next_request()
 
     def abort(self) -> None:
         """Abort the exchange because the connection is closed."""
@@ -69,18 +69,18 @@ class Http1:
         self.is_paused = False
         self.unsent_bytes = 0
         """Bytes written since the transport paused."""
-        self.has_opened = False
+        self.has_received_opening = False
         """Whether the head of a request has arrived."""
         self._write = write
-        self._serve = serve
+        self._request_handler = serve
         self._caller = caller
         self.close = close
-        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.HEADER_BYTES)
+        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.MAX_HEADER_BYTES)
         self._exchange: Http1Exchange | None = None
         self._body_bytes = 0
         self._unparsed_bytes = 0
         """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
-        self._is_reading = False
+        self._is_parsing = False
 
     @property
     def is_idle(self) -> bool:
@@ -90,23 +90,23 @@ class Http1:
     def receive(self, data: bytes) -> None:
         """Process bytes received from the client."""
         self._unparsed_bytes += len(data)
-        if self._unparsed_bytes > limits.HEADER_BYTES + limits.MESSAGE_BYTES:
+        if self._unparsed_bytes > limits.MAX_HEADER_BYTES + limits.MAX_MESSAGE_BYTES:
             self.close()
             return
         self._parser.receive_data(data)
-        self._read()
+        self._parse_input()
 
     def _reject(self, status: int, reason: str) -> None:
         body = reason.encode() + b"\n"
         fields = [("content-type", "text/plain"), ("content-length", str(len(body))), ("connection", "close")]
-        self.send(h11.Response(status_code=status, headers=fields, reason=REASONS.get(status, "")))
+        self.send(h11.Response(status_code=status, headers=fields, reason=REASON_PHRASES.get(status, "")))
         self.send(h11.Data(data=body))
         self.send(h11.EndOfMessage())
 
-    def _read(self) -> None:
-        if self._is_reading:
+    def _parse_input(self) -> None:
+        if self._is_parsing:
             return  # Re-entered by a synchronous response. The outer call continues with the next request.
-        self._is_reading = True
+        self._is_parsing = True
         try:
             self._process_events()
         except h11.RemoteProtocolError as error:
@@ -114,7 +114,7 @@ class Http1:
                 self._reject(error.error_status_hint, str(error))
             self.close()
         finally:
-            self._is_reading = False
+            self._is_parsing = False
 
     def _process_events(self) -> None:
         # Start no new request while the client is not reading responses.
@@ -124,7 +124,7 @@ class Http1:
                 self._start_exchange(event)
             elif isinstance(event, h11.Data):
                 self._body_bytes += len(event.data)
-                if self._body_bytes > limits.MESSAGE_BYTES:
+                if self._body_bytes > limits.MAX_MESSAGE_BYTES:
                     raise h11.RemoteProtocolError("the request body is too large", error_status_hint=413)
                 if self._exchange is not None:
                     self._exchange.on_data(bytes(event.data))
@@ -132,7 +132,7 @@ class Http1:
                 if self._exchange is not None:
                     self._exchange.on_end()
                 else:
-                    self.next_request()
+                    self.start_next_request()
             elif isinstance(event, h11.ConnectionClosed):
                 self.close()
                 return
@@ -145,21 +145,21 @@ class Http1:
                 return
 
     def _start_exchange(self, request: h11.Request) -> None:
-        self._body_bytes, self.has_opened = 0, True
+        self._body_bytes, self.has_received_opening = 0, True
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         headers = Headers(
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")},
             timeout_ms=parse_timeout(fields.get(TIMEOUT_HEADER, "")),
         )
         self._exchange = Http1Exchange(self, headers, self._caller)
-        self._serve(self._exchange)
+        self._request_handler(self._exchange)
 
-    def next_request(self) -> None:
+    def start_next_request(self) -> None:
         """Continue with the next request after a response is complete."""
         self._exchange = None
         if self._parser.our_state is h11.DONE and self._parser.their_state is h11.DONE:
             self._parser.start_next_cycle()
-            self._read()
+            self._parse_input()
         elif self._parser.our_state is h11.MUST_CLOSE:
             self.close()
 
@@ -173,7 +173,7 @@ class Http1:
         if self._exchange is not None:
             self._exchange.on_sent()
         else:
-            self._read()
+            self._parse_input()
 
     def connection_lost(self) -> None:
         """Abort the current request because the connection is closed."""

@@ -25,15 +25,15 @@ from danube_raft.grpc.frames import (
     strip_padding,
 )
 from danube_raft.grpc.headers import HeaderDecoder
-from danube_raft.grpc.streams import INITIAL_WINDOW, Stream, Streams
+from danube_raft.grpc.streams import INITIAL_WINDOW_BYTES, Stream, Streams
 
-_SETTINGS = b"".join(
-    frames.SETTING.pack(name, value)
+_SETTINGS_PAYLOAD = b"".join(
+    frames.SETTING_STRUCT.pack(name, value)
     for name, value in (
         (Setting.HEADER_TABLE_SIZE, 0),
         (Setting.MAX_CONCURRENT_STREAMS, limits.MAX_CONCURRENT_CALLS),
-        (Setting.INITIAL_WINDOW_SIZE, limits.WINDOW_BYTES),
-        (Setting.MAX_HEADER_LIST_SIZE, limits.HEADER_BYTES),
+        (Setting.INITIAL_WINDOW_SIZE, limits.RECEIVE_WINDOW_BYTES),
+        (Setting.MAX_HEADER_LIST_SIZE, limits.MAX_HEADER_BYTES),
     )
 )
 
@@ -59,15 +59,15 @@ class Http2(Streams):
         """`write_later` is like `write`, but may briefly delay its bytes to coalesce them with the next write."""
         super().__init__(write, caller)
         self._write_later = write_later or write
-        self._control_frames = 0
+        self._control_frame_count = 0
         """Control frames received since the last check."""
-        self._resets_left = limits.RESET_BURST
-        self._is_stalled = False
+        self._stream_resets_left = limits.MAX_STREAM_RESET_BURST
+        self._is_client_stalled = False
         """Whether responses were queued at the last check, and the client had read nothing since the check before."""
-        self._serve = serve
+        self._request_handler = serve
         self._header_decoder = HeaderDecoder()
         self._buffer = b""
-        self.has_opened = False
+        self.has_received_opening = False
         """Whether the preface has arrived."""
         self._last_stream_id = 0
         """The highest stream ID that the client has opened."""
@@ -76,16 +76,20 @@ class Http2(Streams):
         self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
 
-    def check(self) -> None:
+    def advance_limit_interval(self) -> None:
         """Advance the time-based limits. Called once per second."""
-        self._control_frames = 0
-        self._resets_left = min(self._resets_left + limits.RESETS_PER_S, limits.RESET_BURST)
-        self._is_stalled = self.unsent_bytes > 0 and not self.has_progressed
-        self.has_progressed = False
+        self._control_frame_count = 0
+        self._stream_resets_left = min(
+            self._stream_resets_left + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
+        )
+        self._is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
+        self.has_sent_queued_data = False
 
-    def _is_full(self) -> bool:
+    def _is_send_queue_full(self) -> bool:
         """Whether too much response data is queued for the client."""
-        return self.unsent_bytes > (limits.STALLED_BYTES if self._is_stalled else limits.UNSENT_BYTES)
+        return self.unsent_bytes > (
+            limits.MAX_STALLED_UNSENT_BYTES if self._is_client_stalled else limits.MAX_UNSENT_BYTES
+        )
 
     # ---------------------------------------------------------------- sending
 
@@ -102,7 +106,7 @@ class Http2(Streams):
         payload = UINT32.pack(self._last_stream_id) + UINT32.pack(fault.code) + fault.text.encode()
         self.write(pack_frame(FrameType.GOAWAY, 0, 0, payload))
 
-    def _reset(self, stream_id: int, code: ErrorCode) -> None:
+    def _reset_stream(self, stream_id: int, code: ErrorCode) -> None:
         self.write(pack_frame(FrameType.RST_STREAM, 0, stream_id, UINT32.pack(code)))
         if stream_id in self.streams:
             self._abort_stream(self.streams[stream_id])
@@ -113,46 +117,46 @@ class Http2(Streams):
         """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
         data = self._buffer + data
         offset = 0
-        if not self.has_opened:
+        if not self.has_received_opening:
             if len(data) < len(PREFACE) and PREFACE.startswith(data):
                 self._buffer = data
                 return
             if not data.startswith(PREFACE):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
-            self.has_opened = True
+            self.has_received_opening = True
             offset = len(PREFACE)
-            self.write(pack_frame(FrameType.SETTINGS, 0, 0, _SETTINGS))
-            self._send_window_update(limits.WINDOW_BYTES - INITIAL_WINDOW)
+            self.write(pack_frame(FrameType.SETTINGS, 0, 0, _SETTINGS_PAYLOAD))
+            self._send_window_update(limits.RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES)
         self._buffer = data[self._process_frames(data, offset) :]
 
     def _process_frames(self, data: bytes, offset: int) -> int:
         """Process all complete frames from offset `offset`. Returns the offset of the remaining bytes."""
-        total, handlers = len(data), self._HANDLERS
-        while (start := offset + FRAME_HEADER_BYTES) <= total:
+        total_bytes, handlers = len(data), self._FRAME_HANDLERS
+        while (payload_offset := offset + FRAME_HEADER_BYTES) <= total_bytes:
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
-            size, kind = length_and_type >> 8, length_and_type & 0xFF
-            if size > limits.FRAME_BYTES:
+            payload_bytes, frame_type = length_and_type >> 8, length_and_type & 0xFF
+            if payload_bytes > limits.MAX_FRAME_BYTES:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "the frame is too large")
-            if start + size > total:
+            if payload_offset + payload_bytes > total_bytes:
                 break
-            offset = start + size
-            stream_id &= frames.STREAM_MASK
+            offset = payload_offset + payload_bytes
+            stream_id &= frames.STREAM_ID_MASK
             if self._partial_headers is not None and (
-                kind != FrameType.CONTINUATION or stream_id != self._partial_headers.stream_id
+                frame_type != FrameType.CONTINUATION or stream_id != self._partial_headers.stream_id
             ):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
-            if kind not in handlers:
+            if frame_type not in handlers:
                 self._count_control_frame()
                 continue
             try:
-                handlers[kind](self, flags, stream_id, data[start:offset])
+                handlers[frame_type](self, flags, stream_id, data[payload_offset:offset])
             except StreamFault as fault:
-                self._reset(fault.stream_id, fault.code)
+                self._reset_stream(fault.stream_id, fault.code)
         return offset
 
     def _count_control_frame(self) -> None:
-        self._control_frames += 1
-        if self._control_frames > limits.CONTROL_FRAMES_PER_S:
+        self._control_frame_count += 1
+        if self._control_frame_count > limits.MAX_CONTROL_FRAMES_PER_S:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
 
     def _find_stream(self, stream_id: int) -> Stream | None:
@@ -162,13 +166,13 @@ class Http2(Streams):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the stream was never opened")
         return stream
 
-    def _send_window_update(self, size: int, stream_id: int = 0) -> None:
-        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, stream_id, UINT32.pack(size)))
+    def _send_window_update(self, increment: int, stream_id: int = 0) -> None:
+        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment)))
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
         self._unacknowledged_bytes += size
-        if self._unacknowledged_bytes > limits.WINDOW_BYTES // 2:
+        if self._unacknowledged_bytes > limits.RECEIVE_WINDOW_BYTES // 2:
             self._send_window_update(self._unacknowledged_bytes)
             self._unacknowledged_bytes = 0
         if not size and not flags & END_STREAM:
@@ -176,14 +180,14 @@ class Http2(Streams):
         stream = self.streams.get(stream_id) or self._find_stream(stream_id)
         if stream is None or stream.is_request_complete:
             raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED)
-        if self.unsent_bytes and stream_id in self._blocked and self._is_full():
-            self.shed(stream)
+        if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
+            self.shed_stream(stream)
             return
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
         if flags & END_STREAM:
             stream.is_request_complete = True
-            self._check_length(stream)
+            self._check_content_length(stream)
         elif size:
             self._send_window_update(size, stream_id)
         if data:
@@ -191,7 +195,7 @@ class Http2(Streams):
         if flags & END_STREAM:
             stream.on_end()
 
-    def _check_length(self, stream: Stream) -> None:
+    def _check_content_length(self, stream: Stream) -> None:
         content_length = stream.headers.fields.get("content-length")
         if content_length is not None and content_length != str(stream.received_bytes):
             raise StreamFault(stream.stream_id, ErrorCode.PROTOCOL_ERROR)
@@ -200,7 +204,7 @@ class Http2(Streams):
         if flags & PADDED:
             payload = strip_padding(payload)
         if flags & frames.PRIORITY:
-            if len(payload) < 5 or UINT32.unpack_from(payload)[0] & frames.STREAM_MASK == stream_id:
+            if len(payload) < 5 or UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "a stream cannot depend on itself")
             payload = payload[5:]
         if not stream_id & 1:
@@ -213,13 +217,13 @@ class Http2(Streams):
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         if self._partial_headers is None:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
-        first_flags, parts = self._partial_headers.flags, self._partial_headers.fragments
-        parts.append(payload)
-        if len(parts) > limits.HEADER_FRAMES or sum(map(len, parts)) > limits.HEADER_BYTES:
+        headers_frame_flags, fragments = self._partial_headers.flags, self._partial_headers.fragments
+        fragments.append(payload)
+        if len(fragments) > limits.MAX_HEADER_FRAMES or sum(map(len, fragments)) > limits.MAX_HEADER_BYTES:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large")
         if flags & END_HEADERS:
             self._partial_headers = None
-            self._process_header_block(stream_id, first_flags, b"".join(parts))
+            self._process_header_block(stream_id, headers_frame_flags, b"".join(fragments))
 
     def _process_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
         # Decode even a block that will be discarded, because it may update the dynamic table.
@@ -232,16 +236,16 @@ class Http2(Streams):
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
         if (
             self._is_draining
-            or len(self.streams) + self._abandoned_count >= limits.MAX_CONCURRENT_CALLS
-            or (self.unsent_bytes and self._is_full())
+            or len(self.streams) + self._abandoned_request_count >= limits.MAX_CONCURRENT_CALLS
+            or (self.unsent_bytes and self._is_send_queue_full())
         ):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(stream_id, ErrorCode.REFUSED_STREAM)
         stream = self.streams[stream_id] = Stream(self, stream_id, headers)
-        self._serve(stream)
+        self._request_handler(stream)
         if flags & END_STREAM:
             stream.is_request_complete = True
-            self._check_length(stream)
+            self._check_content_length(stream)
             stream.on_end()
 
     def _process_trailers(self, stream_id: int, flags: int) -> None:
@@ -251,7 +255,7 @@ class Http2(Streams):
         if not flags & END_STREAM:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
         stream.is_request_complete = True
-        self._check_length(stream)
+        self._check_content_length(stream)
         stream.on_end()
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
@@ -260,12 +264,12 @@ class Http2(Streams):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY frame on stream 0")
         if len(payload) != 5:
             raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR)
-        if UINT32.unpack_from(payload)[0] & frames.STREAM_MASK == stream_id:
+        if UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
-        self._resets_left -= 1
-        if self._resets_left < 0:
+        self._stream_resets_left -= 1
+        if self._stream_resets_left < 0:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many streams were reset")
         if len(payload) != UINT32.size:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM payload must be 4 bytes")
@@ -277,11 +281,11 @@ class Http2(Streams):
         self._count_control_frame()
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
-        if len(payload) % frames.SETTING.size or (flags & ACK and payload):
+        if len(payload) % frames.SETTING_STRUCT.size or (flags & ACK and payload):
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS payload length")
         if flags & ACK:
             return
-        for name, value in frames.SETTING.iter_unpack(payload):
+        for name, value in frames.SETTING_STRUCT.iter_unpack(payload):
             self._apply_setting(name, value)
         self.write(pack_frame(FrameType.SETTINGS, ACK, 0))
         # A client may assume its old window sizes until it receives the acknowledgement.
@@ -291,15 +295,15 @@ class Http2(Streams):
         if name == Setting.ENABLE_PUSH and value > 1:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH must be 0 or 1")
         if name == Setting.MAX_FRAME_SIZE:
-            if not limits.FRAME_BYTES <= value < 1 << 24:
+            if not limits.MAX_FRAME_BYTES <= value < 1 << 24:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE is out of range")
-            self.frame_bytes = value
+            self.max_frame_bytes = value
         elif name == Setting.INITIAL_WINDOW_SIZE:
             if value > frames.WINDOW_MAX:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE is too large")
-            delta, self.initial_window = value - self.initial_window, value
+            window_delta, self.initial_window = value - self.initial_window, value
             for stream in self.streams.values():
-                stream.window += delta
+                stream.window += window_delta
 
     def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "clients must not send PUSH_PROMISE")
@@ -307,7 +311,7 @@ class Http2(Streams):
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
         # response, because a separate packet would cost both sides as much as a response does.
-        follows_response, self.has_sent = self.has_sent, False
+        follows_response, self.has_sent_since_ping = self.has_sent_since_ping, False
         if not follows_response:
             self._count_control_frame()
         if stream_id:
@@ -325,25 +329,25 @@ class Http2(Streams):
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
         if len(payload) != UINT32.size:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE payload must be 4 bytes")
-        size = UINT32.unpack(payload)[0] & frames.STREAM_MASK
+        increment = UINT32.unpack(payload)[0] & frames.STREAM_ID_MASK
         if stream_id:
             stream = self._find_stream(stream_id)
             if stream is None:
                 return
-            stream.window += size
-            if not size or stream.window > frames.WINDOW_MAX:
-                raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR if size else ErrorCode.PROTOCOL_ERROR)
-            if self._blocked.pop(stream_id, None) is not None:
+            stream.window += increment
+            if not increment or stream.window > frames.WINDOW_MAX:
+                raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
+            if self._blocked_streams.pop(stream_id, None) is not None:
                 stream.send()
             return
-        self.window += size
-        if not size or self.window > frames.WINDOW_MAX:
+        self.window += increment
+        if not increment or self.window > frames.WINDOW_MAX:
             raise ConnectionFault(
-                ErrorCode.FLOW_CONTROL_ERROR if size else ErrorCode.PROTOCOL_ERROR, "the window is out of range"
+                ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR, "the window is out of range"
             )
         self.resume()
 
-    _HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {
+    _FRAME_HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {
         FrameType.DATA.value: _on_data,
         FrameType.HEADERS.value: _on_headers,
         FrameType.PRIORITY.value: _on_priority,

@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
-FRAME_BYTES = 16_384
+MAX_FRAME_BYTES = 16_384
 """Maximum size of an incoming frame. This is the lowest limit that HTTP/2 allows."""
-HEADER_BYTES = 32 << 10
+MAX_HEADER_BYTES = 32 << 10
 """Maximum total size of a request's headers, both before and after decompression."""
-HEADER_FRAMES = 16
+MAX_HEADER_FRAMES = 16
 """Maximum number of frames in a request's header block."""
 MAX_CONCURRENT_CALLS = 10_000
 """Maximum requests in flight per connection. A cancelled request counts until its work is done, because a client could
 otherwise cause unbounded work by opening and resetting streams."""
-MESSAGE_BYTES = 2 << 20
+MAX_MESSAGE_BYTES = 2 << 20
 """Maximum size of a gRPC message, also after decompression, and of a plain HTTP request body."""
-PARTIAL_MESSAGE_BYTES = 64 << 20
+MAX_PARTIAL_MESSAGE_BYTES = 64 << 20
 """Maximum bytes buffered for incomplete messages per connection."""
-WINDOW_BYTES = 16 << 20
+RECEIVE_WINDOW_BYTES = 16 << 20
 """The receive window of the connection and of each stream."""
-UNSENT_BYTES = 256 << 20
+MAX_UNSENT_BYTES = 256 << 20
 """Maximum queued response data per connection. Above it, new requests are rejected, and a stream is reset if a write
 would leave more than one frame queued. A single response may exceed the limit."""
-STALLED_BYTES = 32 << 20
+MAX_STALLED_UNSENT_BYTES = 32 << 20
 """The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
 more data while its response is blocked."""
-PORT_BUFFER_BYTES = 288 << 20
+MAX_PORT_BUFFER_BYTES = 288 << 20
 """Limit on responses and partial messages across all connections.
 
 Once a second, the port closes connections until the total fits.
 """
-CONTROL_FRAMES_PER_S = 2_000
+MAX_CONTROL_FRAMES_PER_S = 2_000
 """Frames per second that carry no request: settings, priorities, empty data and pings.
 
 The first ping after a response is exempt.
 """
-RESET_BURST = 2 * MAX_CONCURRENT_CALLS
+MAX_STREAM_RESET_BURST = 2 * MAX_CONCURRENT_CALLS
 """Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
-RESETS_PER_S = 5_000
+MAX_STREAM_RESETS_PER_S = 5_000
 """Resets per second by which that allowance recovers.
 
 A client that exhausts it loses the connection (rapid reset, CVE-2023-44487).

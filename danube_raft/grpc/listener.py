@@ -15,13 +15,13 @@ from collections.abc import Callable
 
 from danube_raft.grpc import limits
 
-BACKLOG = 1_024
+LISTEN_BACKLOG = 1_024
 """Connections that the kernel queues until they are accepted."""
-ACCEPT_PAUSE_S = 1.0
+ACCEPT_RETRY_DELAY_S = 1.0
 """Pause after `accept` has failed, for example without free file descriptors."""
-FAILURE_LINES = 5
-FAILURE_WINDOW_S = 10.0
-"""At most FAILURE_LINES failed handshakes are logged in this time. One more line counts the rest."""
+MAX_LOGGED_FAILURES = 5
+FAILURE_LOG_WINDOW_S = 10.0
+"""At most MAX_LOGGED_FAILURES failed handshakes are logged in this time. One more line counts the rest."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -29,40 +29,45 @@ log = logging.getLogger("danube_raft.etcd")
 class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
-    `tls` returns the context for a new connection, or None for no TLS. `has_capacity` gets the number of accepted
-    connections that have no protocol yet, and returns whether one more may be opened.
+    `get_tls_context` returns the context for a new connection, or None for no TLS. `has_capacity` gets the number of
+    accepted connections that have no protocol yet, and returns whether one more may be opened.
     """
 
     def __init__(
         self,
         bound_socket: socket.socket,
-        protocol: Callable[[], asyncio.Protocol],
-        tls: Callable[[], ssl.SSLContext | None],
+        protocol_factory: Callable[[], asyncio.Protocol],
+        get_tls_context: Callable[[], ssl.SSLContext | None],
         has_capacity: Callable[[int], bool],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._socket, self._protocol, self._tls, self._has_capacity = bound_socket, protocol, tls, has_capacity
-        self._handshakes: set[asyncio.Task[None]] = set()
-        self._failures = 0
+        self._socket, self._protocol_factory, self._get_tls_context, self._has_capacity = (
+            bound_socket,
+            protocol_factory,
+            get_tls_context,
+            has_capacity,
+        )
+        self._handshake_tasks: set[asyncio.Task[None]] = set()
+        self._failed_handshake_count = 0
         """Failed handshakes in the current window."""
         bound_socket.setblocking(False)
-        bound_socket.listen(BACKLOG)
-        self._resume()
+        bound_socket.listen(LISTEN_BACKLOG)
+        self._resume_accepting()
 
     def close(self) -> None:
         """Stop listening and abort the handshakes in flight."""
         if self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket)
             self._socket.close()
-        for task in self._handshakes:
+        for task in self._handshake_tasks:
             task.cancel()
 
-    def _resume(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._socket.fileno() >= 0:
             self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(BACKLOG):
+        for _ in range(LISTEN_BACKLOG):
             try:
                 connection, peer = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -70,18 +75,18 @@ class Listener:
             except OSError as error:
                 log.warning("cannot accept connections on the etcd port: %s", error.strerror)
                 self._loop.remove_reader(self._socket)
-                self._loop.call_later(ACCEPT_PAUSE_S, self._resume)
+                self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._resume_accepting)
                 return
-            if self._has_capacity(len(self._handshakes)):
-                self._handshakes.add(self._loop.create_task(self._open(connection, peer)))
+            if self._has_capacity(len(self._handshake_tasks)):
+                self._handshake_tasks.add(self._loop.create_task(self._open_connection(connection, peer)))
             else:
                 connection.close()
 
-    async def _open(self, connection: socket.socket, peer: tuple[str, int]) -> None:
-        context = self._tls()
+    async def _open_connection(self, connection: socket.socket, peer: tuple[str, int]) -> None:
+        context = self._get_tls_context()
         try:
             await self._loop.connect_accepted_socket(
-                self._protocol,
+                self._protocol_factory,
                 connection,
                 ssl=context,
                 ssl_handshake_timeout=limits.PREFACE_TIMEOUT_S if context else None,
@@ -94,20 +99,20 @@ class Listener:
             # This is normal for the TCP health checks of load balancers.
             log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
         finally:
-            self._handshakes.discard(asyncio.current_task())
+            self._handshake_tasks.discard(asyncio.current_task())
 
     def _log_failed_handshake(self, peer: tuple[str, int], cause: str) -> None:
-        if not self._failures:
-            self._loop.call_later(FAILURE_WINDOW_S, self._close_failure_window)
-        self._failures += 1
-        if self._failures <= FAILURE_LINES:
+        if not self._failed_handshake_count:
+            self._loop.call_later(FAILURE_LOG_WINDOW_S, self._log_suppressed_failures)
+        self._failed_handshake_count += 1
+        if self._failed_handshake_count <= MAX_LOGGED_FAILURES:
             host, port = peer[:2]
             log.warning("TLS handshake with %s:%d failed: %s", f"[{host}]" if ":" in host else host, port, cause)
 
-    def _close_failure_window(self) -> None:
-        unlogged, self._failures = self._failures - FAILURE_LINES, 0
-        if unlogged > 0:
-            log.warning("%d more TLS handshakes failed in the last %g s", unlogged, FAILURE_WINDOW_S)
+    def _log_suppressed_failures(self) -> None:
+        unlogged_count, self._failed_handshake_count = self._failed_handshake_count - MAX_LOGGED_FAILURES, 0
+        if unlogged_count > 0:
+            log.warning("%d more TLS handshakes failed in the last %g s", unlogged_count, FAILURE_LOG_WINDOW_S)
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:

@@ -17,16 +17,16 @@ from danube_raft.grpc.http1 import Http1
 from danube_raft.grpc.http2 import Http2
 from danube_raft.grpc.listener import Listener
 
-CHECK_S = 1.0
+LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
-FLUSH_BYTES = 1 << 20
+FLUSH_THRESHOLD_BYTES = 1 << 20
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
 """After processing the input of one connection for this long, the port defers the rest to the next event-loop
 iteration. One read can hold thousands of requests, and other clients would wait for all of them."""
-CHUNK_BYTES = 16 << 10
+INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
-DELAYED_FLUSH_S = 0.1
+MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 
 log = logging.getLogger("danube_raft.etcd")
@@ -47,16 +47,16 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, port: GrpcPort) -> None:
         self._port = port
         self._loop = asyncio.get_running_loop()
-        self._output: list[bytes] = []
+        self._output_chunks: list[bytes] = []
         self._output_bytes = 0
         self._is_flush_scheduled = False
-        """Whether a flush of `_output` is scheduled for the end of this iteration."""
-        self._first_bytes = b""
-        self._backlog = b""
+        """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
+        self._partial_preface = b""
+        self._input_backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._protocol: Http1 | Http2 | None = None
-        self._opened_at = self._paused_at = self._loop.time()
-        self._is_paused = False
+        self._opened_at = self._writing_paused_at = self._loop.time()
+        self._is_writing_paused = False
 
     # ---------------------------------------------------------------- called by asyncio
 
@@ -74,47 +74,47 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._protocol is None:
-            data = self._first_bytes + data
+            data = self._partial_preface + data
             if len(data) < len(PREFACE) and PREFACE.startswith(data):
-                self._first_bytes = data
+                self._partial_preface = data
                 return
             self._protocol = self._detect_protocol(data)
-            self._first_bytes = b""
-        if self._backlog:
-            self._backlog += data
+            self._partial_preface = b""
+        if self._input_backlog:
+            self._input_backlog += data
         else:
-            self._process(self._protocol, data)
+            self._process_input(self._protocol, data)
 
-    def _process(self, protocol: Http1 | Http2, data: bytes) -> None:
+    def _process_input(self, protocol: Http1 | Http2, data: bytes) -> None:
         """Process input for about `INPUT_BUDGET_S`, and keep the rest as the backlog."""
         deadline = monotonic() + INPUT_BUDGET_S
         try:
-            protocol.receive(data[:CHUNK_BYTES])
-            for start in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
+            protocol.receive(data[:INPUT_CHUNK_BYTES])
+            for offset in range(INPUT_CHUNK_BYTES, len(data), INPUT_CHUNK_BYTES):
                 if self._transport.is_closing():
                     return
                 if monotonic() >= deadline:
-                    self._backlog = data[start:]
+                    self._input_backlog = data[offset:]
                     self._transport.pause_reading()
                     self._loop.call_soon(self._process_backlog)
                     return
-                protocol.receive(data[start : start + CHUNK_BYTES])
+                protocol.receive(data[offset : offset + INPUT_CHUNK_BYTES])
         except ConnectionFault as fault:
             assert isinstance(protocol, Http2)
             protocol.fail(fault)
             self.close()
 
     def _process_backlog(self) -> None:
-        data, self._backlog = self._backlog, b""
+        data, self._input_backlog = self._input_backlog, b""
         if self._protocol is None or self._transport.is_closing():
             return
         try:
-            self._process(self._protocol, data)
+            self._process_input(self._protocol, data)
         except Exception:
             # asyncio does the same if `data_received` fails. Otherwise the connection would stay paused.
             self.abort()
             raise
-        if not self._backlog and not self._transport.is_closing():
+        if not self._input_backlog and not self._transport.is_closing():
             self._transport.resume_reading()
 
     def _detect_protocol(self, data: bytes) -> Http1 | Http2:
@@ -125,13 +125,13 @@ class HttpConnection(asyncio.Protocol):
         return Http1(self.write, self._port.serve, caller, self.close)
 
     def pause_writing(self) -> None:
-        self._is_paused = True
-        self._paused_at = self._loop.time()
+        self._is_writing_paused = True
+        self._writing_paused_at = self._loop.time()
         if self._protocol is not None:
             self._protocol.is_paused = True
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self._is_writing_paused = False
         if self._protocol is not None:
             self._protocol.is_paused = False
             self._protocol.resume()
@@ -143,19 +143,19 @@ class HttpConnection(asyncio.Protocol):
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._port.flush_soon(self)
-        self._output.append(data)
+        self._output_chunks.append(data)
         self._output_bytes += len(data)
-        if self._output_bytes > FLUSH_BYTES:
+        if self._output_bytes > FLUSH_THRESHOLD_BYTES:
             self.flush()
 
     def write_later(self, data: bytes) -> None:
-        """Send a few bytes with the next write, or within `DELAYED_FLUSH_S`."""
-        self._output.append(data)
+        """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S`."""
+        self._output_chunks.append(data)
         self._port.flush_later(self)
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
-        output, self._output, self._output_bytes, self._is_flush_scheduled = self._output, [], 0, False
+        output, self._output_chunks, self._output_bytes, self._is_flush_scheduled = self._output_chunks, [], 0, False
         if output and not self._transport.is_closing():
             self._transport.write(b"".join(output))
 
@@ -168,23 +168,25 @@ class HttpConnection(asyncio.Protocol):
 
     def buffer_usage(self) -> BufferUsage:
         """Return the memory that this connection holds."""
-        size = self._transport.get_write_buffer_size()
+        buffered_bytes = self._transport.get_write_buffer_size()
         if isinstance(self._protocol, Http2):
-            size += self._protocol.unsent_bytes + self._protocol.partial_bytes
-            return BufferUsage(not self._protocol.has_progressed, size)
-        return BufferUsage(self._is_paused, size)
+            buffered_bytes += self._protocol.unsent_bytes + self._protocol.partial_message_bytes
+            return BufferUsage(not self._protocol.has_sent_queued_data, buffered_bytes)
+        return BufferUsage(self._is_writing_paused, buffered_bytes)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
         self._transport.abort()
 
-    def check(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Close the connection if its client is too slow."""
         if isinstance(self._protocol, Http2):
-            self._protocol.check()
-        has_opened = self._protocol is not None and self._protocol.has_opened
-        is_silent = not has_opened and now - self._opened_at > limits.PREFACE_TIMEOUT_S
-        if is_silent or (self._is_paused and now - self._paused_at > limits.SLOW_READER_TIMEOUT_S):
+            self._protocol.advance_limit_interval()
+        has_received_opening = self._protocol is not None and self._protocol.has_received_opening
+        is_opening_overdue = not has_received_opening and now - self._opened_at > limits.PREFACE_TIMEOUT_S
+        if is_opening_overdue or (
+            self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
+        ):
             self._transport.abort()
 
     def drain(self) -> bool:
@@ -222,76 +224,76 @@ class GrpcPort:
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
         self._connections_max = connections_max
-        self._rejected_count = 0
-        self._unflushed: list[HttpConnection] = []
-        self._postponed: set[HttpConnection] = set()
+        self._rejected_connection_count = 0
+        self._unflushed_connections: list[HttpConnection] = []
+        self._postponed_connections: set[HttpConnection] = set()
         self._listener: Listener | None = None
-        self._check_timer: asyncio.TimerHandle | None = None
+        self._limit_check_timer: asyncio.TimerHandle | None = None
 
     async def listen(
         self, bound_socket: socket.socket, tls: Callable[[], ssl.SSLContext | None] = lambda: None
     ) -> None:
         """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError."""
         self._listener = Listener(bound_socket, lambda: HttpConnection(self), tls, self._has_capacity)
-        self._check()
+        self._enforce_limits()
 
-    def _has_capacity(self, handshakes: int) -> bool:
-        has_capacity = len(self.connections) + handshakes < self._connections_max
-        self._rejected_count += not has_capacity
+    def _has_capacity(self, handshake_count: int) -> bool:
+        has_capacity = len(self.connections) + handshake_count < self._connections_max
+        self._rejected_connection_count += not has_capacity
         return has_capacity
 
     def flush_soon(self, connection: HttpConnection) -> None:
         """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""
-        if not self._unflushed:
+        if not self._unflushed_connections:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._unflushed.append(connection)
+        self._unflushed_connections.append(connection)
 
     def _flush(self) -> None:
-        unflushed, self._unflushed = self._unflushed, []
-        for connection in unflushed:
+        connections, self._unflushed_connections = self._unflushed_connections, []
+        for connection in connections:
             connection.flush()
 
     def flush_later(self, connection: HttpConnection) -> None:
-        """Flush a connection within `DELAYED_FLUSH_S`. One timer serves all connections."""
-        if not self._postponed:
-            asyncio.get_running_loop().call_later(DELAYED_FLUSH_S, self._flush_postponed)
-        self._postponed.add(connection)
+        """Flush a connection within `MAX_FLUSH_DELAY_S`. One timer serves all connections."""
+        if not self._postponed_connections:
+            asyncio.get_running_loop().call_later(MAX_FLUSH_DELAY_S, self._flush_postponed)
+        self._postponed_connections.add(connection)
 
     def _flush_postponed(self) -> None:
-        postponed, self._postponed = self._postponed, set()
-        for connection in postponed:
+        connections, self._postponed_connections = self._postponed_connections, set()
+        for connection in connections:
             connection.flush()
 
-    def _check(self) -> None:
+    def _enforce_limits(self) -> None:
         loop = asyncio.get_running_loop()
-        if self._rejected_count:
+        if self._rejected_connection_count:
             log.warning(
                 "rejected %d connections on the etcd port: the limit of %d is reached",
-                self._rejected_count,
+                self._rejected_connection_count,
                 self._connections_max,
             )
-            self._rejected_count = 0
+            self._rejected_connection_count = 0
         self._shed_connections()
         for connection in tuple(self.connections):
-            connection.check(loop.time())
-        self._check_timer = loop.call_later(CHECK_S, self._check)
+            connection.check_timeouts(loop.time())
+        self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_limits)
 
     def _shed_connections(self) -> None:
-        """Close connections until all buffers fit `PORT_BUFFER_BYTES`: stalled clients first, then by buffer size."""
-        usages = {connection: connection.buffer_usage() for connection in self.connections}
-        excess = sum(usage.size_bytes for usage in usages.values()) - limits.PORT_BUFFER_BYTES
-        if excess <= 0:
+        """Close connections until all buffers fit `MAX_PORT_BUFFER_BYTES`: stalled clients first, then by size."""
+        buffer_usages = {connection: connection.buffer_usage() for connection in self.connections}
+        excess_bytes = sum(usage.size_bytes for usage in buffer_usages.values()) - limits.MAX_PORT_BUFFER_BYTES
+        if excess_bytes <= 0:
             return
         closed_count = 0
-        for connection in sorted(usages, key=usages.__getitem__, reverse=True):
-            if excess > 0 and (size := usages[connection].size_bytes):
+        for connection in sorted(buffer_usages, key=buffer_usages.__getitem__, reverse=True):
+            if excess_bytes > 0 and (buffered_bytes := buffer_usages[connection].size_bytes):
                 connection.abort()
-                excess -= size
+                excess_bytes -= buffered_bytes
                 closed_count += 1
         log.warning(
             "closed %d connections on the etcd port: client buffers exceeded %d MiB",
             closed_count,
-            limits.PORT_BUFFER_BYTES >> 20,
+            limits.MAX_PORT_BUFFER_BYTES >> 20,
         )
 
     async def drain(self, wait_s: float) -> None:
@@ -299,8 +301,8 @@ class GrpcPort:
         if self._listener is None:
             return
         self._listener.close()
-        if self._check_timer is not None:
-            self._check_timer.cancel()
+        if self._limit_check_timer is not None:
+            self._limit_check_timer.cancel()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while self.connections and loop.time() < deadline:

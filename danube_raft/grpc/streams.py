@@ -2,9 +2,9 @@
 
 Invariants:
 - `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
-- A stream is in `_blocked` while it has queued data that cannot be sent.
-- `_abandoned_count` counts cancelled requests whose work is still in progress:
-  `len(streams) + _abandoned_count ≤ MAX_CONCURRENT_CALLS`.
+- A stream is in `_blocked_streams` while it has queued data that cannot be sent.
+- `_abandoned_request_count` counts cancelled requests whose work is still in progress:
+  `len(streams) + _abandoned_request_count ≤ MAX_CONCURRENT_CALLS`.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from danube_raft.grpc import limits
-from danube_raft.grpc.exchange import Caller, Exchange, Fields
+from danube_raft.grpc.exchange import Caller, Exchange, HeaderFields
 from danube_raft.grpc.frames import END_HEADERS, END_STREAM, FRAME_HEADER, UINT32, ErrorCode, FrameType, pack_frame
-from danube_raft.grpc.headers import ZERO_TABLE_SIZE, Headers, encode_header
+from danube_raft.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encode_header
 
-INITIAL_WINDOW = 65_535
+INITIAL_WINDOW_BYTES = 65_535
 """The initial flow-control window of both sides."""
-_HEADERS, _DATA = int(FrameType.HEADERS), int(FrameType.DATA)
+_HEADERS_FRAME_TYPE, _DATA_FRAME_TYPE = int(FrameType.HEADERS), int(FrameType.DATA)
 """Plain integers for the hot path, because enum member lookup is slow."""
 
 
 @lru_cache(512)
 def _encode_cached(fields: tuple[tuple[str, str], ...]) -> bytes:
-    return ZERO_TABLE_SIZE + b"".join([encode_header(name, value) for name, value in fields])
+    return ZERO_TABLE_SIZE_UPDATE + b"".join([encode_header(name, value) for name, value in fields])
 
 
-def encode_header_block(fields: Fields) -> bytes:
+def encode_header_block(fields: HeaderFields) -> bytes:
     """The header block of a response. Blocks are cached, because most responses share a few of them."""
     return _encode_cached(tuple(fields.items()))
 
@@ -41,7 +41,7 @@ class Stream(Exchange):
         "_connection",
         "_final_frame",
         "_has_sent_headers",
-        "_partial_bytes",
+        "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
         "is_closed",
@@ -67,19 +67,19 @@ class Stream(Exchange):
         self._final_frame: bytes | None = None
         """The final frame, set once the response is complete."""
         self._has_sent_headers = False
-        self._partial_bytes = 0
+        self._partial_message_bytes = 0
 
     def has_large_backlog(self) -> bool:
         """Whether more than one frame of data is queued."""
-        return self._queued_bytes > limits.FRAME_BYTES
+        return self._queued_bytes > limits.MAX_FRAME_BYTES
 
     def set_partial_bytes(self, size: int) -> bool:
         connection = self._connection
-        connection.partial_bytes += size - self._partial_bytes
-        self._partial_bytes = size
-        return connection.partial_bytes <= limits.PARTIAL_MESSAGE_BYTES
+        connection.partial_message_bytes += size - self._partial_message_bytes
+        self._partial_message_bytes = size
+        return connection.partial_message_bytes <= limits.MAX_PARTIAL_MESSAGE_BYTES
 
-    def send_headers(self, status: int, fields: Fields) -> None:
+    def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self.is_finished and not self._has_sent_headers:
             self._has_sent_headers = True
             block = encode_header_block({":status": str(status), **fields})
@@ -89,8 +89,8 @@ class Stream(Exchange):
         connection, size = self._connection, len(data)
         if not size or self.is_finished:
             return
-        if connection.unsent_bytes > limits.UNSENT_BYTES and self._queued_bytes + size > limits.FRAME_BYTES:
-            connection.shed(self)
+        if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
+            connection.shed_stream(self)
             return
         if self._queue is None:
             self._queue = deque()
@@ -99,7 +99,7 @@ class Stream(Exchange):
         connection.unsent_bytes += size
         self.send()
 
-    def finish(self, trailers: Fields | None = None) -> None:
+    def finish(self, trailers: HeaderFields | None = None) -> None:
         if trailers is None:
             self._finish_with(pack_frame(FrameType.DATA, END_STREAM, self.stream_id))
         else:
@@ -107,13 +107,13 @@ class Stream(Exchange):
                 pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, encode_header_block(trailers))
             )
 
-    def finish_trailers_only(self, headers: Fields, trailers: Fields) -> None:
+    def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
         self.finish(trailers if self._has_sent_headers else {":status": "200", **headers, **trailers})
 
     def _finish_with(self, final_frame: bytes) -> None:
         if self.is_working:
             self.is_working = False
-            self._connection.work_done(self)
+            self._connection.on_request_work_done(self)
         if not self.is_finished:
             self.is_finished, self._final_frame = True, final_frame
             self.send()
@@ -127,7 +127,7 @@ class Stream(Exchange):
             or connection.is_paused
             or size > connection.window
             or size > self.window
-            or size > connection.frame_bytes
+            or size > connection.max_frame_bytes
         ):
             if not self.is_finished and not self._has_sent_headers:
                 self._has_sent_headers = True
@@ -136,13 +136,14 @@ class Stream(Exchange):
             self._finish_with(pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, trailers))
             return
         connection.window -= size
-        connection.has_sent = True
+        connection.has_sent_since_ping = True
         stream_id = self.stream_id
         connection.write(
             b"".join((
-                FRAME_HEADER.pack(len(headers) << 8 | _HEADERS, END_HEADERS, stream_id), headers,
-                FRAME_HEADER.pack(size << 8 | _DATA, 0, stream_id), body,
-                FRAME_HEADER.pack(len(trailers) << 8 | _HEADERS, END_HEADERS | END_STREAM, stream_id), trailers,
+                FRAME_HEADER.pack(len(headers) << 8 | _HEADERS_FRAME_TYPE, END_HEADERS, stream_id), headers,
+                FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, stream_id), body,
+                FRAME_HEADER.pack(len(trailers) << 8 | _HEADERS_FRAME_TYPE, END_HEADERS | END_STREAM, stream_id),
+                trailers,
             ))
         )  # fmt: skip
         self.is_working = False
@@ -153,12 +154,12 @@ class Stream(Exchange):
         connection, queue = self._connection, self._queue
         while queue:
             if connection.window <= 0 or self.window <= 0 or connection.is_paused:
-                connection.block(self)
+                connection.mark_blocked(self)
                 return
             data = queue.popleft()
             size = len(data)
-            if size > connection.window or size > self.window or size > connection.frame_bytes:
-                size = min(connection.window, self.window, connection.frame_bytes)
+            if size > connection.window or size > self.window or size > connection.max_frame_bytes:
+                size = min(connection.window, self.window, connection.max_frame_bytes)
                 # Copying the remainder for each frame would take seconds for a large response.
                 data = memoryview(data)
                 queue.appendleft(data[size:])
@@ -167,8 +168,8 @@ class Stream(Exchange):
             self.window -= size
             self._queued_bytes -= size
             connection.unsent_bytes -= size
-            connection.has_sent = connection.has_progressed = True
-            connection.write(FRAME_HEADER.pack(size << 8 | _DATA, 0, self.stream_id) + data)
+            connection.has_sent_since_ping = connection.has_sent_queued_data = True
+            connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
         if self._final_frame is not None:
             connection.write(self._final_frame)
             connection.remove(self)
@@ -191,54 +192,54 @@ class Streams:
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.caller = caller
-        self.window = self.initial_window = INITIAL_WINDOW
+        self.window = self.initial_window = INITIAL_WINDOW_BYTES
         """The remaining send window of the connection, and the initial send window of a new stream."""
-        self.frame_bytes = limits.FRAME_BYTES
+        self.max_frame_bytes = limits.MAX_FRAME_BYTES
         """The largest frame that the client accepts."""
         self.unsent_bytes = 0
-        self.partial_bytes = 0
+        self.partial_message_bytes = 0
         """Bytes buffered for incomplete messages."""
         self.is_paused = False
         """Whether the transport's write buffer is full."""
-        self.has_sent = False
+        self.has_sent_since_ping = False
         """Whether response data has been sent since the last ping."""
-        self.has_progressed = False
+        self.has_sent_queued_data = False
         """Whether queued data has been sent since the last check."""
         self.streams: dict[int, Stream] = {}
-        self._blocked: dict[int, Stream] = {}
-        self._abandoned_count = 0
+        self._blocked_streams: dict[int, Stream] = {}
+        self._abandoned_request_count = 0
 
-    def block(self, stream: Stream) -> None:
+    def mark_blocked(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""
-        self._blocked[stream.stream_id] = stream
+        self._blocked_streams[stream.stream_id] = stream
 
     def remove(self, stream: Stream) -> None:
         """Close a stream whose response has been sent."""
         stream.is_finished = stream.is_closed = True
-        if self.partial_bytes:
+        if self.partial_message_bytes:
             stream.set_partial_bytes(0)
         self.streams.pop(stream.stream_id, None)
-        if self._blocked:
-            self._blocked.pop(stream.stream_id, None)
+        if self._blocked_streams:
+            self._blocked_streams.pop(stream.stream_id, None)
         if not stream.is_request_complete:
             # The client can stop sending the rest of its request.
             self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.NO_ERROR)))
         stream.notify_closed()
 
-    def work_done(self, stream: Stream) -> None:
-        """Record that the work for a request is done. For a cancelled request, this frees its slot in `CALLS`."""
-        self._abandoned_count -= stream.is_closed
+    def on_request_work_done(self, stream: Stream) -> None:
+        """Record that a request's work is done. A cancelled request then frees its slot in `MAX_CONCURRENT_CALLS`."""
+        self._abandoned_request_count -= stream.is_closed
 
     def resume(self) -> None:
         """Retry the blocked streams after the transport has drained or a window has grown."""
-        if not self._blocked:
+        if not self._blocked_streams:
             return
-        blocked, self._blocked = self._blocked, {}
+        blocked_streams, self._blocked_streams = self._blocked_streams, {}
         # Short messages, such as watch events and lease renewals, go ahead of long responses.
-        for stream in sorted(blocked.values(), key=Stream.has_large_backlog):
+        for stream in sorted(blocked_streams.values(), key=Stream.has_large_backlog):
             stream.send()
 
-    def shed(self, stream: Stream) -> None:
+    def shed_stream(self, stream: Stream) -> None:
         """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
         resume its watches."""
         self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.INTERNAL_ERROR)))
@@ -251,7 +252,7 @@ class Streams:
 
     def _abort_stream(self, stream: Stream) -> None:
         del self.streams[stream.stream_id]
-        self._blocked.pop(stream.stream_id, None)
+        self._blocked_streams.pop(stream.stream_id, None)
         stream.drop()
-        self._abandoned_count += stream.is_working
+        self._abandoned_request_count += stream.is_working
         stream.notify_closed()

@@ -46,7 +46,7 @@ _SIGNATURES: Final = (
     ("PGP encryption", 0, b"-----BEGIN PGP MESSAGE"),
 )
 """(format, offset, magic number)"""
-_ENCRYPTED: Final = 0x1
+_ZIP_ENCRYPTED_FLAG: Final = 0x1
 """A flag of a zip entry."""
 
 
@@ -54,96 +54,102 @@ class ContentType(NamedTuple):
     """A kind of file that a command reads."""
 
     name: str
-    matches: Callable[[bytes], bool]
+    matches_head: Callable[[bytes], bool]
     """Whether a file that starts with these bytes is of this kind."""
     max_bytes: int
     """The size at which decompression stops."""
-    command: str
+    load_command: str
     """The command that loads such a file."""
 
 
-def _is_snapshot(head: bytes) -> bool:
+def _is_snapshot(file_head: bytes) -> bool:
     """In a tar file, the first page of an etcd snapshot can lie where bbolt has its second meta page."""
-    return head.startswith(MAGIC) or (is_bolt_file(head) and not _detect_format(head))
+    return file_head.startswith(MAGIC) or (is_bolt_file(file_head) and not _detect_format(file_head))
 
 
-SNAPSHOT: Final = ContentType(
+SNAPSHOT_CONTENT: Final = ContentType(
     "a snapshot",
     _is_snapshot,
     16 << 30,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )
 """The limit is twice the largest database size that etcd recommends."""
-DUMP: Final = ContentType(
+DUMP_CONTENT: Final = ContentType(
     "JSON",
-    lambda head: head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
+    lambda file_head: file_head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
     1 << 30,
     "`danube-raft import`",
 )
 """The limit is lower, because a dump is held in memory."""
 
 
-def extract(source: IO[bytes], name: str, expected: ContentType) -> Iterator[bytes] | None:
+def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterator[bytes] | None:
     """Return the decompressed chunks of the seekable file `source`, or None if the file is no archive.
 
     `name` is the file's name in messages. The call and the iteration raise Corrupt, InvalidArgument or OSError.
     """
-    head = source.read(CHUNK_BYTES)
+    file_head = source.read(CHUNK_BYTES)
     source.seek(0)
     # The keys and values in an uncompressed file could imitate the signature of tar.
-    if expected.matches(head):
+    if expected_type.matches_head(file_head):
         return None
-    file_format = _detect_format(head)
+    file_format = _detect_format(file_head)
     if file_format in (GZIP, ZIP):
-        return _decompress(source, name, file_format, expected)
+        return _decompress(source, name, file_format, expected_type)
     if file_format:
         raise InvalidArgument(
             f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file "
             "first"
         )
-    if expected is DUMP and SNAPSHOT.matches(head):
-        raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT.command}")
+    if expected_type is DUMP_CONTENT and SNAPSHOT_CONTENT.matches_head(file_head):
+        raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT_CONTENT.load_command}")
     return None
 
 
-def _detect_format(head: bytes) -> str:
-    return next((name for name, offset, magic in _SIGNATURES if head.startswith(magic, offset)), "")
+def _detect_format(file_head: bytes) -> str:
+    return next((name for name, offset, magic in _SIGNATURES if file_head.startswith(magic, offset)), "")
 
 
-def _decompress(source: IO[bytes], name: str, file_format: str, expected: ContentType) -> Iterator[bytes]:
-    archive = f"the {file_format} file {name}"
+def _decompress(source: IO[bytes], name: str, file_format: str, expected_type: ContentType) -> Iterator[bytes]:
+    archive_label = f"the {file_format} file {name}"
     with (
-        _report_corruption(archive),
-        gzip.GzipFile(fileobj=source, mode="rb") if file_format == GZIP else _open_entry(source, archive) as content,
+        _report_corruption(archive_label),
+        gzip.GzipFile(fileobj=source, mode="rb")
+        if file_format == GZIP
+        else _open_only_zip_entry(source, archive_label) as content_stream,
     ):
-        chunk, size = content.read(CHUNK_BYTES), 0
-        _check_content(chunk, archive, expected)
+        chunk, total_bytes = content_stream.read(CHUNK_BYTES), 0
+        _check_content(chunk, archive_label, expected_type)
         while chunk:
-            size += len(chunk)
-            if size > expected.max_bytes:
+            total_bytes += len(chunk)
+            if total_bytes > expected_type.max_bytes:
                 raise InvalidArgument(
-                    f"{archive} expands to more than {expected.max_bytes} bytes; if you trust it, unpack it first"
+                    f"{archive_label} expands to more than {expected_type.max_bytes} bytes; if you trust it, "
+                    "unpack it first"
                 )
             yield chunk
-            chunk = content.read(CHUNK_BYTES)
+            chunk = content_stream.read(CHUNK_BYTES)
 
 
-def _check_content(head: bytes, archive: str, expected: ContentType) -> None:
-    """Raise an error unless `head` is the start of the expected content."""
-    if expected.matches(head):
+def _check_content(file_head: bytes, archive_label: str, expected_type: ContentType) -> None:
+    """Raise an error unless `file_head` is the start of the expected content."""
+    if expected_type.matches_head(file_head):
         return
-    if inner_format := _detect_format(head):
-        raise InvalidArgument(f"{archive} contains a file in the format {inner_format}; unpack both layers first")
-    for other_type in (SNAPSHOT, DUMP):
-        if other_type.matches(head):
+    if inner_format := _detect_format(file_head):
+        raise InvalidArgument(f"{archive_label} contains a file in the format {inner_format}; unpack both layers first")
+    for other_type in (SNAPSHOT_CONTENT, DUMP_CONTENT):
+        if other_type.matches_head(file_head):
             raise InvalidArgument(
-                f"{archive} contains {other_type.name}, not {expected.name}: load it with {other_type.command}"
+                f"{archive_label} contains {other_type.name}, not {expected_type.name}: load it with "
+                f"{other_type.load_command}"
             )
-    raise Corrupt(f"{archive} does not contain {expected.name}" if head else f"{archive} has no content")
+    raise Corrupt(
+        f"{archive_label} does not contain {expected_type.name}" if file_head else f"{archive_label} has no content"
+    )
 
 
 @contextmanager
-def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
+def _open_only_zip_entry(source: IO[bytes], archive_label: str) -> Iterator[IO[bytes]]:
     """Open the only file in a zip file. Directories and the metadata that macOS adds do not count."""
     with zipfile.ZipFile(source) as zip_file:
         entries = [
@@ -153,34 +159,35 @@ def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
         ]
         if len(entries) != 1:
             raise InvalidArgument(
-                f"{archive} contains {len(entries)} files, but exactly one is supported; unpack the file to read first"
+                f"{archive_label} contains {len(entries)} files, but exactly one is supported; unpack the file to "
+                "read first"
             )
         (entry,) = entries
-        if entry.flag_bits & _ENCRYPTED:
-            raise InvalidArgument(f"{archive} is encrypted; unpack it first")
+        if entry.flag_bits & _ZIP_ENCRYPTED_FLAG:
+            raise InvalidArgument(f"{archive_label} is encrypted; unpack it first")
         # Python decompresses the other methods without a bound on the output of one call.
         if entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise InvalidArgument(
-                f"{archive} uses compression method {entry.compress_type}, but only deflate is supported; unpack it "
-                "first"
+                f"{archive_label} uses compression method {entry.compress_type}, but only deflate is supported; "
+                "unpack it first"
             )
-        with zip_file.open(entry) as content:
-            yield content
+        with zip_file.open(entry) as content_stream:
+            yield content_stream
 
 
 @contextmanager
-def _report_corruption(archive: str) -> Iterator[None]:
+def _report_corruption(archive_label: str) -> Iterator[None]:
     """Convert the errors of the decompressors to Corrupt."""
     try:
         yield
     except EOFError:
-        raise Corrupt(f"{archive} is truncated") from None
+        raise Corrupt(f"{archive_label} is truncated") from None
     except zipfile.BadZipFile as error:
         # The directory of a zip file is at its end, so truncation cannot be distinguished from corruption.
-        raise Corrupt(f"{archive} is truncated or corrupt: {error}") from None
+        raise Corrupt(f"{archive_label} is truncated or corrupt: {error}") from None
     except (gzip.BadGzipFile, zlib.error, ValueError, RuntimeError, OverflowError) as error:
-        raise Corrupt(f"{archive} is corrupt: {error}") from None
+        raise Corrupt(f"{archive_label} is corrupt: {error}") from None
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-        raise Corrupt(f"{archive} is corrupt: it has an invalid offset") from None
+        raise Corrupt(f"{archive_label} is corrupt: it has an invalid offset") from None

@@ -45,7 +45,7 @@ from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardSta
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
-_ALTERNATIVES = "Use the data directory of another node, or a snapshot (--from)"
+_OTHER_SOURCES_HINT = "Use the data directory of another node, or a snapshot (--from)"
 _ACCESS_WARNING = (
     "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants "
     "these permissions, even if they were removed or replaced later. Repeat those changes after the node has started"
@@ -53,23 +53,23 @@ _ACCESS_WARNING = (
 
 
 class SurvivingState(NamedTuple):
-    """The surviving state of a cluster, as of the entry at `point`.
+    """The surviving state of a cluster, as of the entry at `last_position`.
 
     `omissions` describes the data that could not be used.
     """
 
     machine: Machine
-    point: LogPosition
+    last_position: LogPosition
     time: StateTime
     omissions: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    keeps_revisions: bool = False
+    continues_revisions: bool = False
     """Whether the new cluster continues at the revision of this state, with its history."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""
         return [
-            f"last entry: {self.point.index} of term {self.point.term}",
+            f"last entry: {self.last_position.index} of term {self.last_position.term}",
             f"time of that entry: {self.time.describe()}",
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
@@ -104,8 +104,8 @@ def _describe_user(user: User, account: Account) -> str:
         parts.append("password")
     if user.admin:
         parts.append("admin")
-    lists = {"roles": account.roles, "read": user.read, "write": user.write}
-    return "; ".join(parts + [f"{label} {', '.join(items)}" for label, items in lists.items() if items])
+    items_by_label = {"roles": account.roles, "read": user.read, "write": user.write}
+    return "; ".join(parts + [f"{label} {', '.join(items)}" for label, items in items_by_label.items() if items])
 
 
 def _describe_permission(permission: Permission) -> str:
@@ -120,17 +120,17 @@ def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
 
     With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`.
     """
-    loaded = load_any(file)
-    return _state_from_snapshot(loaded)._replace(
-        omissions=loaded.unsupported,
-        warnings=loaded.warnings,
-        keeps_revisions=loaded.is_from_etcd and not bump_revision,
+    snapshot = load_any(file)
+    return _state_from_snapshot(snapshot)._replace(
+        omissions=snapshot.unsupported,
+        warnings=snapshot.warnings,
+        continues_revisions=snapshot.is_from_etcd and not bump_revision,
     )
 
 
-def _state_from_snapshot(loaded: LoadedSnapshot) -> SurvivingState:
-    meta = loaded.meta
-    return SurvivingState(loaded.machine, LogPosition(meta.index, meta.term, meta.chain), loaded.time())
+def _state_from_snapshot(snapshot: LoadedSnapshot) -> SurvivingState:
+    meta = snapshot.meta
+    return SurvivingState(snapshot.machine, LogPosition(meta.index, meta.term, meta.chain), snapshot.time())
 
 
 def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
@@ -139,24 +139,24 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
     Corrupt parts are skipped. Raises Corrupt if no state remains. Also raises NewerFormat or DiskFailed.
     """
     if identity is None:
-        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_ALTERNATIVES}")
+        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_OTHER_SOURCES_HINT}")
     omissions: list[str] = []
     snapshot = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
-    machine, point, time = snapshot.machine, snapshot.point, snapshot.time
+    machine, position, time = snapshot.machine, snapshot.last_position, snapshot.time
     if is_directory(path / "log"):
         try:
-            for entry, entry_point in entries_after(path / "log", point):
+            for entry, entry_position in entries_after(path / "log", position):
                 machine.apply(entry)
-                point, time = entry_point, time.after_entry(entry.wall_ms)
+                position, time = entry_position, time.after_entry(entry.wall_ms)
         except Corrupt as error:
-            omissions.append(f"{error.message}; using the log up to entry {point.index}")
-    mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
-    if mark is not None and mark.position.index > point.index:
-        omissions.append(f"entries up to {mark.position.index}, which this node had stored but has lost")
-    if not point.index:
+            omissions.append(f"{error.message}; using the log up to entry {position.index}")
+    saved_mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
+    if saved_mark is not None and saved_mark.position.index > position.index:
+        omissions.append(f"entries up to {saved_mark.position.index}, which this node had stored but has lost")
+    if not position.index:
         reasons = "; ".join(["", *omissions])
-        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_ALTERNATIVES}")
-    return SurvivingState(machine, point, time, tuple(omissions), _divergence_warnings(path, identity.cluster_id))
+        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_OTHER_SOURCES_HINT}")
+    return SurvivingState(machine, position, time, tuple(omissions), _divergence_warnings(path, identity.cluster_id))
 
 
 def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
@@ -195,12 +195,14 @@ def create_cluster(
         new_dir.acquire()
         try:
             identity = new_dir.load_or_create_identity(random_below)
-            node_id, key = identity.node_id, identity.key
+            node_id, public_key = identity.node_id, identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
-            members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
+            members = pack_configuration(
+                Configuration((Member(node_id, VOTER, raft_address, client_address, public_key),))
+            )
             new_dir.save_founding(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
             identity = new_dir.join_cluster(cluster_id)
-            if state.keeps_revisions:
+            if state.continues_revisions:
                 _continue_etcd_revisions(state.machine, members)
             else:
                 relocate(state.machine, members)
@@ -221,17 +223,19 @@ def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
     revision = history.revision + 1
     for key in list(history.keys(*prefix_range(COUNTERS_PREFIX))):
         if machine.reserved.covers(history, key):
-            old = history.records[key]
-            last_id = min(int(old[VALUE] or 0) + RECOVERY_BUMP, MAX_INTEGER)
-            history.put(old, next_version(old, key, b"%d" % last_id, revision, 0, old[CREATED_AT_MS]))
+            old_record = history.records[key]
+            last_id = min(int(old_record[VALUE] or 0) + RECOVERY_BUMP, MAX_INTEGER)
+            history.put(
+                old_record, next_version(old_record, key, b"%d" % last_id, revision, 0, old_record[CREATED_AT_MS])
+            )
     machine.leases.next_id += RECOVERY_BUMP
     machine.configuration = configuration
 
 
 def _write_snapshot(path: Path, state: SurvivingState, cluster_id: int) -> None:
-    store = SnapshotDir(path / SNAPSHOTS_DIR, cluster_id)
-    store.open()
-    writer = store.writer(*state.point)
+    snapshot_dir = SnapshotDir(path / SNAPSHOTS_DIR, cluster_id)
+    snapshot_dir.open()
+    writer = snapshot_dir.writer(*state.last_position)
     for chunk in encode(state.machine):
         writer.write(chunk)
     writer.commit()
@@ -243,7 +247,7 @@ def _write_log(path: Path, state: SurvivingState, identity: SavedIdentity) -> No
     """Write a log that starts after the snapshot, and a matching durable mark."""
     with closing(RocksLogStore(path / "log")) as log:
         log.open()
-        log.write([local.Write(1, 0, (), HardState(state.point.term))])
-        log.install_snapshot(*state.point, LogBase(state.machine.cluster_ms, state.machine.configuration))
+        log.write([local.Write(1, 0, (), HardState(state.last_position.term))])
+        log.install_snapshot(*state.last_position, LogBase(state.machine.cluster_ms, state.machine.configuration))
     with closing(RocksLogStore(path / "log")) as log, closing(MarkFile(path / durable_mark.FILE_NAME)) as mark_file:
         MarkKeeper(mark_file, log, 0, identity.node_id, identity.cluster_id).recreate_mark(log.open())

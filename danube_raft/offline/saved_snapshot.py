@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
-from danube_raft.etcd_file.bolt_reader import HEAD_BYTES, is_bolt_file
+from danube_raft.etcd_file.bolt_reader import FILE_HEAD_BYTES, is_bolt_file
 from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
@@ -77,11 +77,13 @@ def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) ->
     path.
     """
     with convert_os_errors(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
-        head = file.read(HEAD_BYTES)
-        if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
-            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), on_progress)
+        file_head = file.read(FILE_HEAD_BYTES)
+        if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
+            machine, cluster_id, size, sha256, unsupported_reasons, warnings, unsupported_keys = read_etcd_file(
+                file.fileno(), on_progress
+            )
             meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
-            return LoadedSnapshot(meta, machine, True, unsupported, warnings, keys)
+            return LoadedSnapshot(meta, machine, True, unsupported_reasons, warnings, unsupported_keys)
     return LoadedSnapshot(*load_native(path, on_progress=on_progress))
 
 

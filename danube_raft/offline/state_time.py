@@ -54,8 +54,8 @@ class StateTime(NamedTuple):
             return {"time": text}
         return {"time": None, "not_before": text} if self.wall_ms else {"time": None}
 
-    def _format(self, pattern: str) -> str:
-        return time.strftime(pattern, time.gmtime(self.wall_ms // 1000))
+    def _format(self, time_format: str) -> str:
+        return time.strftime(time_format, time.gmtime(self.wall_ms // 1000))
 
 
 def derive_state_time(machine: Machine, configuration: Configuration) -> StateTime:
@@ -64,6 +64,8 @@ def derive_state_time(machine: Machine, configuration: Configuration) -> StateTi
         return StateTime(machine.wall_ms, True)
     versions = chain(machine.history.records.values(), machine.history.events)
     # Reserved keys do not count, because the reader of etcd's format may have created them just now.
-    key_times = (version[CREATED_AT_MS] for version in versions if not has_prefix(version[KEY], RESERVED_PREFIXES))
+    key_creation_times = (
+        version[CREATED_AT_MS] for version in versions if not has_prefix(version[KEY], RESERVED_PREFIXES)
+    )
     membership_times = (change.wall_ms for change in configuration.history)
-    return StateTime(max(chain((0,), key_times, membership_times)))
+    return StateTime(max(chain((0,), key_creation_times, membership_times)))

@@ -29,16 +29,16 @@ from danube_raft.storage.recovery import LogPosition, LogSummary
 from danube_raft.storage.snapshot_file import NAME_PATTERN, TEMP_SUFFIX, SnapshotMeta
 from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_SNAPSHOT_MESSAGE, UNREADABLE_SNAPSHOT_MESSAGE
 
-_IDENTITY_PARTS = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
+_PARTS_REQUIRING_REJOIN = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is corrupt, the node gets a new ID at its next start."""
 _REJOIN_ADVICE = (
     "start the node, and it will rejoin its cluster under a new node ID; if the cluster has no leader "
     "without it, see `danube-raft node recover`"
 )
 
-READ_BYTES = 1 << 20
+READ_BATCH_BYTES = 1 << 20
 
-_PART_ERRORS = (Corrupt, DiskFailed, NewerFormat)
+_ERROR_TYPES_BY_SEVERITY = (Corrupt, DiskFailed, NewerFormat)
 """The errors that a part can have, most severe first."""
 
 _DIVERGED_MESSAGE = (
@@ -59,7 +59,7 @@ def exit_code(reports: list[PartReport]) -> int:
     """Exit code of the most severe error, or 0 if all parts are intact."""
     codes = [
         error_type.exit_code
-        for error_type in _PART_ERRORS
+        for error_type in _ERROR_TYPES_BY_SEVERITY
         for report in reports
         if isinstance(report.error, error_type)
     ]
@@ -87,7 +87,7 @@ class _Verifier:
         self._on_progress = on_progress
         self._reports: list[PartReport] = []
         self._cluster_id: int | None = None
-        self._was_started = True
+        self._was_node_started = True
         self._node_id = self._boot_epoch = self._max_logged_boot_epoch = 0
         self._intact_snapshots: list[SnapshotMeta] = []
         self._last_entry = (0, 0)
@@ -125,12 +125,12 @@ class _Verifier:
             identity = self._data_dir.read_identity()
             if identity is None:
                 self._report_ok("identity", "none yet: the node was never started")
-                self._was_started = False
+                self._was_node_started = False
                 return
             has_identity = True
             self._cluster_id = identity.cluster_id or None
-            cluster = f"of cluster {identity.cluster_id}" if identity.cluster_id else "(not in a cluster yet)"
-            self._report_ok("identity", f"node {identity.node_id} {cluster}")
+            cluster_text = f"of cluster {identity.cluster_id}" if identity.cluster_id else "(not in a cluster yet)"
+            self._report_ok("identity", f"node {identity.node_id} {cluster_text}")
             self._node_id = identity.node_id
         if has_identity:
             with self._catch_part_errors("node key"):
@@ -142,8 +142,8 @@ class _Verifier:
         with self._catch_part_errors("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
-            should_check = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.read_founding() if should_check else None
+            should_check_founding = has_identity or exists(self._data_dir.path / "founding.json")
+            bootstrap_record = self._data_dir.read_founding() if should_check_founding else None
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",
@@ -180,11 +180,11 @@ class _Verifier:
                 raise
             boot_epoch, _ = machine.origins.get(self._node_id, (0, 0))
             self._max_logged_boot_epoch = max(self._max_logged_boot_epoch, boot_epoch)
-            keys, revision = len(machine.history.records), machine.revision
+            key_count, revision = len(machine.history.records), machine.revision
             self._report_ok(
                 part,
-                f"entries up to {meta.index} of term {meta.term}, revision {revision}, {keys} keys, {meta.size} bytes, "
-                f"SHA-256 {meta.sha256.hex()}",
+                f"entries up to {meta.index} of term {meta.term}, revision {revision}, {key_count} keys, "
+                f"{meta.size} bytes, SHA-256 {meta.sha256.hex()}",
             )
             self._intact_snapshots.append(meta)
 
@@ -194,16 +194,22 @@ class _Verifier:
             return
         with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._catch_part_errors("log"):
             summary = log.open()
-            purged, last, (term, vote) = summary.purged, summary.last, summary.hard_state
-            self._last_entry = last.term, last.index
-            entries = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
-            purge_text = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
+            purged_position, last_position, (term, vote) = summary.purged, summary.last, summary.hard_state
+            self._last_entry = last_position.term, last_position.index
+            entries_text = (
+                f"entries {purged_position.index + 1} to {last_position.index}"
+                if last_position.index > purged_position.index
+                else "no entries"
+            )
+            purge_text = (
+                f" after entry {purged_position.index} of term {purged_position.term}" if purged_position.index else ""
+            )
             self._report_ok(
                 "log",
-                f"{entries}{purge_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
+                f"{entries_text}{purge_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
             with self._catch_part_errors("mark"):
-                self._check_mark(summary, log)
+                self._check_durable_mark(summary, log)
             self._scan_boot_epochs(summary, log)
             with self._catch_part_errors("start"):
                 self._report_ok("start", self._describe_startup(summary, log))
@@ -213,7 +219,7 @@ class _Verifier:
         index = summary.purged.index + 1
         while index <= summary.last.index:
             self._on_progress()
-            entries = log.read(index, summary.last.index, READ_BYTES)
+            entries = log.read(index, summary.last.index, READ_BATCH_BYTES)
             boot_epochs = [
                 boot_epoch for node, boot_epoch, _ in (entry.origin for entry in entries) if node == self._node_id
             ]
@@ -223,7 +229,7 @@ class _Verifier:
     def _check_missing_log(self) -> None:
         mark = DurableMark()
         with self._catch_part_errors("mark"):
-            mark = self._read_mark() if self._was_started else DurableMark()
+            mark = self._read_durable_mark() if self._was_node_started else DurableMark()
         if mark != DurableMark():
             self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
         elif self._intact_snapshots:
@@ -231,7 +237,7 @@ class _Verifier:
         else:
             self._report_ok("log", "none yet: the node has written nothing")
 
-    def _read_mark(self) -> DurableMark:
+    def _read_durable_mark(self) -> DurableMark:
         """Read the durable mark. Raises Corrupt, NewerFormat or DiskFailed."""
         file = self._data_dir.path / durable_mark.FILE_NAME
         mark = MarkFile(file).read_mark()
@@ -239,16 +245,16 @@ class _Verifier:
             raise Corrupt(MARK_UNREADABLE if exists(file) else MARK_MISSING)
         return mark
 
-    def _check_mark(self, summary: LogSummary, log: InspectedLog) -> None:
+    def _check_durable_mark(self, summary: LogSummary, log: InspectedLog) -> None:
         """Compare mark and log as the log-writer does. Raises Corrupt, NewerFormat or DiskFailed."""
-        mark = self._read_mark()
-        loss = describe_loss(mark, summary, log)
-        if loss:
-            raise Corrupt(loss)
-        point, hard_state = mark.position, mark.hard_state
+        mark = self._read_durable_mark()
+        loss_description = describe_loss(mark, summary, log)
+        if loss_description:
+            raise Corrupt(loss_description)
+        position, hard_state = mark.position, mark.hard_state
         self._report_ok(
             "mark",
-            f"covers entries up to {point.index} of term {point.term}; "
+            f"covers entries up to {position.index} of term {position.term}; "
             f"records term {hard_state.term} and vote {hard_state.vote or 'none'}",
         )
 
@@ -261,11 +267,11 @@ class _Verifier:
         for meta in self._intact_snapshots:
             if not summary.purged.index <= meta.index <= summary.last.index:
                 is_after_log = meta.index > summary.last.index
-                position = "after the last entry of the log" if is_after_log else "before the start of the log"
-                self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position}")
+                position_text = "after the last entry of the log" if is_after_log else "before the start of the log"
+                self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position_text}")
                 continue
-            log_point = log.position_at(meta.index)
-            if log_point == LogPosition(meta.index, meta.term, meta.chain):
+            log_position = log.position_at(meta.index)
+            if log_position == LogPosition(meta.index, meta.term, meta.chain):
                 return (
                     f"from the snapshot at entry {meta.index}, replaying {summary.last.index - meta.index} log entries"
                 )
@@ -295,7 +301,7 @@ class _Verifier:
     def _catch_part_errors(self, part: str) -> Iterator[None]:
         try:
             yield
-        except _PART_ERRORS as error:
+        except _ERROR_TYPES_BY_SEVERITY as error:
             self._report_error(part, error)
         except ConfigInvalid as error:
             self._report_error(part, DiskFailed(error.message))
@@ -304,6 +310,6 @@ class _Verifier:
         self._reports.append(PartReport(part, detail))
 
     def _report_error(self, part: str, error: Fatal) -> None:
-        if part in _IDENTITY_PARTS and isinstance(error, Corrupt):
+        if part in _PARTS_REQUIRING_REJOIN and isinstance(error, Corrupt):
             error = Corrupt(f"{error.message}; {_REJOIN_ADVICE}")
         self._reports.append(PartReport(part, error.message, error))

@@ -6,7 +6,7 @@ import pytest
 from typer.main import get_command
 
 from danube_raft.config import unknown_variable_warnings
-from danube_raft.config.variables import PREFIX, is_service_variable
+from danube_raft.config.variables import PREFIX, is_kubernetes_variable
 from danube_raft_cli.main import CONTEXT_SETTINGS, app
 from danube_raft_cli.options import parse_duration_ms
 
@@ -60,7 +60,7 @@ def test_node_recognizes_the_environment_variable_of_every_option():
 
 
 def test_no_option_variable_collides_with_kubernetes_service_variables():
-    assert [name for name in option_variables() if is_service_variable(name.removeprefix(PREFIX))] == []
+    assert [name for name in option_variables() if is_kubernetes_variable(name.removeprefix(PREFIX))] == []
 
 
 def test_config_file_path_is_read_from_environment(run, tmp_path, monkeypatch):

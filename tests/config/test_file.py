@@ -60,7 +60,7 @@ def test_named_pipe_is_read_until_eof(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"null\n"])
-def test_empty_pipe_is_rejected(content):
+def test_empty_pipe_as_config_file_is_rejected(content):
     with pipe_path(content) as path, pytest.raises(ConfigInvalid, match="is an empty pipe"):
         load(path)
     assert load("/dev/null") == Config()

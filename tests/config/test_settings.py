@@ -14,13 +14,13 @@ def test_every_setting_has_its_own_description_in_full_sentences():
     assert [text for text in descriptions if not (text[0].isupper() and text.endswith("."))] == []
 
 
-def test_no_section_mixes_stable_and_unstable_settings():
+def test_no_config_section_mixes_stable_and_unstable_settings():
     sections = {(each.metadata["section"], each.metadata["unstable"]) for each in fields(Config)}
     assert len(dict(sections)) == len(sections)
     assert {("Backups", False), ("Event loop", True)} <= sections
 
 
-def test_error_quotes_only_first_sentence_of_description():
+def test_config_error_quotes_first_sentence_of_setting_description():
     with pytest.raises(ConfigInvalid) as caught:
         load(flags={"backup_keep": 0})
     assert caught.value.message.endswith("(number of backups retained in `backup_dir`)")

@@ -58,7 +58,7 @@ def test_every_setting_is_documented_and_has_valid_default():
         ("data_dir: !!python/object/apply:os.system [ls]", "not valid YAML"),
     ],
 )
-def test_invalid_file_raises_one_line_error(tmp_path, content, message):
+def test_invalid_config_file_raises_one_line_error(tmp_path, content, message):
     with pytest.raises(ConfigInvalid) as caught:
         load(write_config(tmp_path, content))
     assert message in caught.value.message
@@ -239,7 +239,7 @@ def test_log_format_accepts_only_text_or_json():
         load(flags={"log_format": "xml"})
 
 
-def test_every_source_overrides_caller_defaults(tmp_path, monkeypatch):
+def test_every_config_source_overrides_defaults_passed_to_load(tmp_path, monkeypatch):
     defaults = {"health_listen": ""}
     path = write_config(tmp_path, "health_listen: 127.0.0.1:1111")
     assert load(None, None, defaults).health_listen == ""

@@ -61,7 +61,7 @@ def load_one(source, name, text, tmp_path, monkeypatch):
         ("data_dir", "“/srv/no such place”", "/srv/no such place"),
     ],
 )  # fmt: skip
-def test_value_is_parsed_identically_from_every_source(source, name, text, value, tmp_path, monkeypatch):
+def test_setting_is_parsed_identically_from_every_config_source(source, name, text, value, tmp_path, monkeypatch):
     assert load_one(source, name, text, tmp_path, monkeypatch) == value
 
 
@@ -101,7 +101,7 @@ def test_invalid_or_ambiguous_value_is_rejected_with_remedy(source, name, text, 
     assert origin in caught.value.message
 
 
-def test_empty_value_is_accepted_only_for_harmless_settings(tmp_path):
+def test_empty_yaml_value_is_accepted_only_for_optional_addresses(tmp_path):
     """A template may have dropped the value. Without its seeds, the node would bootstrap a cluster of its own."""
     file = tmp_path / "node.yaml"
     file.write_text("health_listen:\nraft_advertise: ~\n")
@@ -128,14 +128,14 @@ def test_tilde_expands_to_home_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["~/data", "data ", '"data"', "$HOME/data"])
-def test_existing_literal_path_is_not_expanded(tmp_path, monkeypatch, name):
+def test_data_dir_is_not_expanded_if_literal_path_exists(tmp_path, monkeypatch, name):
     """Release 0.1.0 created such directories. A node that expanded the path would start without its data."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
     assert load(flags={"data_dir": name}).data_dir == name
 
 
-def test_flags_accept_path_object(tmp_path):
+def test_data_dir_flag_accepts_pathlib_path(tmp_path):
     assert load(flags={"data_dir": tmp_path / "node"}).data_dir == str(tmp_path / "node")
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.config import Config, load, setting_descriptions, unknown_variable_warnings
-from danube_raft.config.variables import CLI_VARIABLES, is_service_variable
+from danube_raft.config.variables import CLI_VARIABLES, is_kubernetes_variable
 from danube_raft.errors import ConfigInvalid
 
 SERVICE_VARIABLES = {
@@ -41,7 +41,7 @@ def test_unknown_variable_is_reported_without_close_match(variable):
     assert f"{variable} has no effect" in warning
 
 
-def test_known_variables_cause_no_warning():
+def test_known_environment_variables_cause_no_warning():
     known_names = [*setting_descriptions(), *CLI_VARIABLES, "lock_ttl", "version"]
     assert unknown_variable_warnings({f"DANUBE_RAFT_{name.upper()}": "1" for name in known_names}) == []
 
@@ -56,7 +56,7 @@ def test_kubernetes_service_variables_are_ignored(service, monkeypatch):
 
 
 def test_no_setting_collides_with_kubernetes_variables():
-    assert not [name for name in setting_descriptions() if is_service_variable(name.upper())]
+    assert not [name for name in setting_descriptions() if is_kubernetes_variable(name.upper())]
 
 
 def test_config_error_mentions_misspelled_variable(monkeypatch):

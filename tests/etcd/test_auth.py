@@ -119,7 +119,7 @@ def test_users_can_read_status_but_not_change_alarms(root):
     assert int(unprivileged_user.call_ok("Maintenance/Status")["dbSize"]) > 50_000
 
 
-def test_probes_are_open_and_metrics_need_a_token(root):
+def test_health_probes_need_no_token_but_metrics_do(root):
     for path in ("/health", "/livez", "/readyz", "/version"):
         assert fetch(root.address, path)[0] == 200
     assert Session(root.address).call_ok("Auth/AuthStatus")["enabled"]
@@ -150,7 +150,7 @@ def test_nested_txn_operations_need_permission(root, transport, branch, inner):
 
 
 @TRANSPORTS
-def test_write_only_user_cannot_read_or_use_foreign_lease(root, transport):
+def test_write_only_user_cannot_read_or_use_other_users_lease(root, transport):
     writer = root.login("writer").with_transport(transport)
     foreign_lease, own_lease = (
         root.call_ok("Lease/LeaseGrant", TTL=60)["ID"],

@@ -56,7 +56,7 @@ def port_with_cluster_key(directory, **extra_settings):
         yield port
 
 
-def test_auth_enable_error_names_the_unconfirmed_member():
+def test_auth_enable_error_names_member_with_unconfirmed_feature_level():
     error = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
     assert (error.status, error.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
 
@@ -70,7 +70,7 @@ def tls(tmp_path):
 
 
 @pytest.mark.process
-def test_password_replaces_certificate_once_auth_is_enabled(tmp_path, tls):
+def test_password_login_needs_no_client_certificate_once_auth_is_enabled(tmp_path, tls):
     with port_with_cluster_key(tmp_path, etcd_certificates_admin=True, **tls) as port:
         assert port.post_json("auth/status") is None
         for path, fields in (
@@ -155,7 +155,7 @@ INVALID_TOKEN_REPLY = (*error_reply(Unauthenticated)[:-1], INVALID_TOKEN)
         ([error_reply(Uncertain)], ["put"], "14"),
     ],
 )
-async def test_denied_request_is_retried_once_after_barrier(replies, operations, status):
+async def test_permission_denied_request_is_retried_once_after_read_barrier(replies, operations, status):
     call = FakeNodeCall("/etcdserverpb.KV/Put")
     call.send(key=b"a", end=True)
     send_replies(call, *replies)
@@ -164,7 +164,7 @@ async def test_denied_request_is_retried_once_after_barrier(replies, operations,
     assert call.client.response(call.stream_id)[2]["grpc-status"] == status
 
 
-async def test_denied_watch_is_retried_after_barrier():
+async def test_permission_denied_watch_is_retried_after_read_barrier():
     call = FakeNodeCall("/etcdserverpb.Watch/Watch")
     call.send(create_request={"key": b"a"})
     call.link.watch_callbacks[0](INVALID_TOKEN_REPLY)
@@ -173,7 +173,7 @@ async def test_denied_watch_is_retried_after_barrier():
     assert [(each.created, each.canceled) for each in call.take_responses()] == [(True, False)]
 
 
-async def test_denied_keep_alive_is_retried_after_barrier():
+async def test_permission_denied_keep_alive_is_retried_after_read_barrier():
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     call.send(ID=1)
     send_replies(call, INVALID_TOKEN_REPLY, reply(), reply((5_000,)))

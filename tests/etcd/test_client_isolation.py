@@ -60,7 +60,7 @@ def test_cancelled_lock_call_keeps_waiter_key_of_call_with_same_lease(address, p
 
 
 @pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
-async def test_failed_second_call_does_not_release_lock(path):
+async def test_failed_lock_call_keeps_waiter_key_that_it_did_not_create(path):
     call = FakeNodeCall(path)
     call.send(name=b"l", lease=1, end=True)
     send_replies(call, reply(False, ((9, 2, None),)), error_reply(NoLeader))
@@ -80,7 +80,7 @@ def test_request_with_origin_header_is_rejected(address, path, body):
 
 
 async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
-    monkeypatch.setattr(lease, "RENEWALS_MAX", 2)
+    monkeypatch.setattr(lease, "MAX_PENDING_RENEWALS", 2)
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for _ in range(3):
         call.send(ID=1)
@@ -92,7 +92,7 @@ async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
 
 
 async def test_watch_credit_is_withheld_while_client_is_stalled(monkeypatch):
-    monkeypatch.setattr(range_watch, "CREDIT_BYTES", 1)
+    monkeypatch.setattr(range_watch, "CREDIT_RETURN_THRESHOLD_BYTES", 1)
     call = call_with_watches()
     set_window(call, 0)
     for revision, has_more in ((6, False), (7, True)):
@@ -102,7 +102,7 @@ async def test_watch_credit_is_withheld_while_client_is_stalled(monkeypatch):
     assert [op for op, *_ in call.link.one_way_requests] == ["watch_credit"]
 
 
-async def test_complete_revisions_are_sent_before_partial_one():
+async def test_watch_sends_complete_revisions_and_buffers_partial_revision():
     """Every frame may end within a revision."""
     call = call_with_watches()
     for revision in (6, 7):
@@ -111,7 +111,7 @@ async def test_complete_revisions_are_sent_before_partial_one():
     assert [[event.kv.mod_revision for event in response.events] for response in call.take_responses()] == [[6], [7, 7]]
 
 
-def test_ranges_share_page_budget_that_counts_keys(monkeypatch):
+def test_concurrent_range_reads_share_memory_limit_including_key_bytes(monkeypatch):
     monkeypatch.setattr(pages, "MAX_HELD_BYTES", 3_000)
     page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
 
@@ -133,7 +133,7 @@ def test_ranges_share_page_budget_that_counts_keys(monkeypatch):
 
 
 @pytest.mark.parametrize("path", ["/v3electionpb.Election/Leader", "/v3electionpb.Election/Observe"])
-async def test_election_queue_is_charged_to_page_budget(path):
+async def test_reading_election_candidates_counts_against_range_memory_limit(path):
     """A name may be a prefix of very many keys."""
     call = FakeNodeCall(path)
     call.send(name=b"e")
@@ -157,7 +157,7 @@ def test_txn_with_unknown_enum_value_is_invalid(fields):
     assert caught.value.status == Status.INVALID_ARGUMENT
 
 
-async def test_observer_finds_leader_with_one_read():
+async def test_election_observer_finds_leader_with_one_read():
     """A second read could fail, and would need another permission."""
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
@@ -165,7 +165,7 @@ async def test_observer_finds_leader_with_one_read():
     assert [response.kv.key for response in call.take_responses()] == [b"e/1"]
 
 
-async def test_observer_rereads_queue_only_after_leader_is_deleted():
+async def test_election_observer_rereads_candidates_only_after_leader_is_deleted():
     """With an empty name, the queue is the whole store, and every write changes it."""
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
@@ -176,7 +176,7 @@ async def test_observer_rereads_queue_only_after_leader_is_deleted():
     assert [response.kv.key for response in call.take_responses()] == [b"e/1", b"e/2"]
 
 
-async def test_observer_gets_each_leader_value_exactly_once():
+async def test_election_observer_gets_each_leader_value_exactly_once():
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
     changes = record("e/1", 10, b"b"), record("e/1f", 11, b"other"), record("e/1", 12, b"c")
@@ -188,7 +188,7 @@ async def test_observer_gets_each_leader_value_exactly_once():
     ]  # fmt: skip
 
 
-async def test_lock_is_released_if_client_leaves_during_last_read():
+async def test_lock_is_released_if_client_disconnects_just_before_acquiring():
     call = FakeNodeCall("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
     send_replies(call, reply(True, ((9, 1, None),)))
@@ -230,7 +230,7 @@ async def test_watch_create_responses_keep_request_order(first_reply):
     assert ["empty" in response.cancel_reason for response in responses] == [False, True, False]
 
 
-def test_election_leader_needs_only_one_read():
+def test_election_leader_rpc_needs_only_one_read():
     procedure = election.get_leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
     next(procedure)
     with pytest.raises(StopIteration):

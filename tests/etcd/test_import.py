@@ -180,7 +180,7 @@ def queued_leases(store):
     return [record.lease for record in records]
 
 
-def test_import_keeps_lock_queue_order_in_every_phase(start_etcd, transport, local_store, start_following):
+def test_import_keeps_lock_waiter_order_when_copying_and_following(start_etcd, transport, local_store, start_following):
     etcd = start_etcd()
 
     def enqueue(*leases):
@@ -248,7 +248,7 @@ def test_import_survives_compaction_during_first_copy(start_etcd, transport, loc
     assert local_store.keys("k/") == ["k/new"]
 
 
-def test_local_write_fails_import_and_is_kept(start_etcd, local_store, start_following):
+def test_write_to_target_store_fails_import_and_is_kept(start_etcd, local_store, start_following):
     etcd = start_etcd()
     etcd.put(b"k/a")
     follower = start_following(etcd)
@@ -329,7 +329,7 @@ def test_import_copies_users_and_roles_but_keeps_existing(start_etcd, transport,
     assert local_store.auth_status()["revision"] == revision
 
 
-def test_import_follows_revocations_in_etcd(start_etcd, node, local_store):
+def test_following_import_applies_revocations_made_in_etcd(start_etcd, node, local_store):
     etcd = start_etcd()
     for name in ("changed", "deleted"):
         add_role_and_user(etcd, name, "readwrite", "a")
@@ -420,7 +420,7 @@ def test_import_renews_stale_token(start_etcd, transport, local_store, start_fol
     assert local_store.keys("k/") == ["k/a"]
 
 
-def test_import_copies_many_short_leases(start_etcd, local_store, start_following, monkeypatch):
+def test_import_copies_many_leases_with_short_ttl(start_etcd, local_store, start_following, monkeypatch):
     """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
     etcd = start_etcd()
     with ThreadPoolExecutor(4) as pool:

@@ -74,16 +74,16 @@ def test_watch_and_request_survive_kv_server_pause(node_and_address):
         assert next_revisions() == [response["header"]["revision"]]
 
 
-async def test_single_failed_poll_does_not_report_leader_loss():
+async def test_single_failed_leadership_poll_does_not_report_leader_loss():
     """After a long pause the poll is overdue, and clients that reconnect at that moment would lose their watches."""
     link, leader_reports = FakeLink(), []
-    LeaderPoll(link, leader_reports.append).check()
+    LeaderPoll(link, leader_reports.append).query_leader()
     for response in (reply(7, 2, ""), LOST_REPLY, reply(7, 2, ""), LOST_REPLY, LOST_REPLY):
         link.requests[-1][2](response)
     assert leader_reports == [True, True, False]
 
 
-@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.ATTEMPTS, "14")])
+@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.MAX_LEADER_ATTEMPTS, "14")])
 async def test_member_remove_retries_through_election(failures, status):
     call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
     call.send(ID=7, end=True)

@@ -34,7 +34,7 @@ def test_only_first_72_password_bytes_are_significant():
         b"\xff" * 60,
     ],
 )
-def test_unusable_hash_matches_no_password(password_hash):
+def test_unusable_password_hash_matches_no_password(password_hash):
     assert (is_usable(password_hash), verify_password(b"", password_hash)) == (False, False)
 
 
@@ -59,7 +59,7 @@ class DelayedExecutor(ThreadPoolExecutor):
 def hashed_passwords(monkeypatch):
     """The passwords in the order in which they were hashed.
 
-    A hash is the password itself, and a slowed lane never continues.
+    A hash is the password itself, and a throttled queue never continues.
     """
     order = []
 
@@ -70,7 +70,7 @@ def hashed_passwords(monkeypatch):
 
     monkeypatch.setattr(logins, "verify_password", verify)
     monkeypatch.setattr(logins, "ThreadPoolExecutor", DelayedExecutor)
-    for name, value in (("THREADS", 1), ("GUESS_INTERVAL_S", 1_000), ("FAILURE_EXPIRY_S", 1_000)):
+    for name, value in (("HASH_THREAD_COUNT", 1), ("GUESS_INTERVAL_S", 1_000), ("FAILURE_EXPIRY_S", 1_000)):
         monkeypatch.setattr(logins, name, value)
     return order
 
@@ -82,10 +82,10 @@ async def is_delayed(attempt):
     return bool(pending)
 
 
-async def test_failed_guesses_throttle_only_their_host_and_user(hashed_passwords):
+async def test_failed_logins_throttle_only_their_host_and_user(hashed_passwords):
     verifier = logins.Logins()
     assert await verifier.verify("home", "root", b"right", b"right")
-    for guess in range(logins.FREE_FAILURES):
+    for guess in range(logins.UNTHROTTLED_FAILURES):
         assert not await verifier.verify("evil", "root", b"%d" % guess, b"right")
     # Even the cached password waits, or the cache would test guesses at full speed.
     assert await is_delayed(verifier.verify("evil", "root", b"right", b"right"))
@@ -102,14 +102,17 @@ async def test_login_result_is_cached_until_password_changes(hashed_passwords):
     assert hashed_passwords == [b"old", b"new", b"new"]
 
 
-async def test_hashing_is_shared_fairly_among_hosts(hashed_passwords):
+async def test_password_hashing_threads_are_shared_fairly_among_hosts(hashed_passwords):
     verifier = logins.Logins()
     flood = [verifier.verify("evil", f"user{number}", b"guess", None) for number in range(50)]
     await asyncio.gather(*flood, verifier.verify("home", "root", b"right", b"right"))
     assert hashed_passwords.index(b"right") == 1
 
 
-@pytest.mark.parametrize(("limit", "users"), [("LANE_MAX", "aaa"), ("HOST_HASHES_MAX", "abc"), ("WAITING_MAX", "abc")])
+@pytest.mark.parametrize(
+    ("limit", "users"),
+    [("MAX_LOGIN_QUEUE_LENGTH", "aaa"), ("MAX_QUEUED_HASHES_PER_HOST", "abc"), ("MAX_QUEUED_LOGINS", "abc")],
+)
 async def test_full_login_queue_rejects_only_its_own_host(hashed_passwords, monkeypatch, limit, users):
     monkeypatch.setattr(logins, limit, 2)
     verifier = logins.Logins()
@@ -124,5 +127,5 @@ async def test_login_failures_expire(hashed_passwords, monkeypatch):
     monkeypatch.setattr(logins, "FAILURE_EXPIRY_S", 0)
     verifier = logins.Logins()
     await verifier.verify("host", "app", b"guess", None)
-    await wait_until(lambda: not verifier._failures)
-    assert not verifier._failures
+    await wait_until(lambda: not verifier._failure_counts)
+    assert not verifier._failure_counts

@@ -74,12 +74,14 @@ def is_outcome_unknown(error):
     return error.status == Status.UNAVAILABLE and "is unknown" in error.text
 
 
-def test_add_waits_for_an_invited_node_that_is_starting(run_change):
+def test_member_add_waits_for_node_that_is_still_starting(run_change):
     assert run_change("add", [NO_RESPONSE, STARTED, *[NO_RESPONSE] * 30, DONE])[0] is None
 
 
 def test_promote_waits_for_the_learner_after_a_long_election(run_change):
-    election = [error_reply(errors.NoLeader)] * round(1_000 * cluster.START_WAIT_S / cluster.PAUSE_MS + 1)
+    election = [error_reply(errors.NoLeader)] * round(
+        1_000 * cluster.CHANGE_START_TIMEOUT_S / cluster.RETRY_DELAY_MS + 1
+    )
     assert run_change("promote", [*election, LAGGING, DONE])[0] is None
 
 
@@ -95,12 +97,12 @@ def test_unstarted_member_change_is_rejected_before_client_timeout(run_change, a
 
 
 @pytest.mark.parametrize("action", CALLS)
-def test_failed_listing_after_change_reports_unknown_outcome(run_change, action):
+def test_failed_member_list_after_member_change_reports_unknown_outcome(run_change, action):
     assert is_outcome_unknown(run_change(action, [DONE], members=error_reply(errors.NoLeader))[0])
 
 
 @pytest.mark.parametrize("action", CALLS)
-def test_error_is_definite_only_if_no_request_had_an_effect(run_change, action):
+def test_member_change_error_says_outcome_unknown_iff_it_may_have_started(run_change, action):
     no_effect_replies = [*REJECTIONS, *{"add": [NO_RESPONSE], "remove": [], "promote": [LAGGING]}[action]]
     rng, outcomes = random.Random(action), set()
     for _ in range(200):
@@ -117,7 +119,7 @@ def test_error_is_definite_only_if_no_request_had_an_effect(run_change, action):
 
 
 @pytest.mark.process
-def test_real_node_is_added_promoted_and_removed_as_leader(tmp_path):
+def test_node_is_added_promoted_and_removed_while_leader_via_etcd_api(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     first_node, new_node = RealNode(tmp_path / "first", etcd_listen=address), RealNode(tmp_path / "new")
     first_node.environment["DANUBE_RAFT_SEED_NODES"] = first_node.raft_endpoint

@@ -10,7 +10,7 @@ from real_node import RealNode
 
 from danube_raft.client.value import RAW
 from danube_raft.errors import RequestTooLarge
-from danube_raft.etcd_file.reader import REWRITABLE_BYTES
+from danube_raft.etcd_file.reader import MAX_REWRITABLE_BYTES
 from danube_raft.offline.saved_snapshot import load_any
 from tests.etcd.calls import call, start_call
 from tests.etcd.real_etcd import RealEtcd
@@ -38,7 +38,7 @@ def watch_from(address, revision):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_etcd_serves_exported_random_store_like_model(find_executable, tmp_path, seed):
+def test_etcd_restored_from_exported_random_store_matches_model(find_executable, tmp_path, seed):
     store = RandomStore(seed, commands=20)
     with running_etcd(
         find_executable, tmp_path / "etcd", write_snapshot_file(tmp_path, store.driver.machine)
@@ -63,7 +63,7 @@ def test_etcd_serves_exported_random_store_like_model(find_executable, tmp_path,
     assert (KEY_MARK in data, VALUE_MARK in data) == (False, False)
 
 
-def test_database_of_member_stopped_early_gets_warning(find_executable, tmp_path):
+def test_loading_db_of_lagging_etcd_member_warns_of_missing_writes(find_executable, tmp_path):
     with RealEtcd(find_executable("bin/server"), tmp_path, 3) as etcd:
         databases = [etcd.stop_member(0)]
         call_ok(etcd.addresses[1], "KV/Put", {"key": LAST_KEY})
@@ -88,7 +88,7 @@ def test_node_rejects_etcd_directory_and_suggests_valid_command(find_executable,
 
 
 def test_oversized_imported_value_is_readable_not_rewritable(find_executable, tmp_path):
-    values = {"/fits": bytes(REWRITABLE_BYTES - len("/fits")), "/large": bytes(1_900_000)}
+    values = {"/fits": bytes(MAX_REWRITABLE_BYTES - len("/fits")), "/large": bytes(1_900_000)}
     with running_etcd(find_executable, tmp_path / "etcd", options=["--max-request-bytes=4000000"]) as address:
         for key, value in values.items():
             call_ok(address, "KV/Put", {"key": key.encode(), "value": value})

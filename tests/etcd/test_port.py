@@ -153,7 +153,7 @@ class FakeLink:
 
 @pytest.mark.parametrize("leader_returns", [False, True])
 def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_returns):
-    monkeypatch.setattr(front, "LEADERLESS_S", 0.01)
+    monkeypatch.setattr(front, "LEADERLESS_GRACE_S", 0.01)
     headers = dict(REQUEST) | {":path": "/etcdserverpb.Watch/Watch", "hasleader": "true"}
     create = messages.WatchRequest(create_request={"key": b"a"}).SerializeToString()
 
@@ -174,7 +174,7 @@ def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_
 
 
 @pytest.mark.parametrize(("path", "status"), [("/version", "200"), ("/v3/unknown", "404")])
-def test_plain_request_gets_response_only_when_complete(path, status):
+def test_plain_http_response_waits_for_end_of_request_body(path, status):
     client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
     stream_id = client.request(b"{", tuple((dict(REQUEST) | {":path": path}).items()), end=False)
     assert client.resets() == {}
@@ -233,7 +233,7 @@ async def test_malformed_watch_request_cancels_watches_of_its_stream():
     assert call.link.one_way_requests == [("watch_cancel", 1)]
 
 
-async def test_lock_waits_for_older_waiter_on_later_page():
+async def test_lock_waits_for_older_waiter_on_later_page_of_range_read():
     call = FakeNodeCall("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
     for result in (
@@ -245,7 +245,7 @@ async def test_lock_waits_for_older_waiter_on_later_page():
     assert call.link.requests[-1][:2] == ("watch_poll", WatchPollOp(b"l/2", after_revision=9, wait_ms=10_000))
 
 
-async def test_compact_catches_up_before_checking_revision():
+async def test_compact_does_linearizable_read_before_checking_revision():
     call = FakeNodeCall("/etcdserverpb.KV/Compact")
     call.send(revision=9, end=True)
     # Any response before the read has the old revision.
@@ -277,7 +277,7 @@ async def test_completed_request_leaves_no_reference_cycle():
         assert sys.getrefcount(stream) == sys.getrefcount(unshared)
 
 
-async def test_idle_watches_get_keep_alive_credit(monkeypatch):
+async def test_idle_watch_is_kept_alive_by_zero_credit_message(monkeypatch):
     """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
     link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
     try:

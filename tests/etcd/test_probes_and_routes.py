@@ -88,7 +88,7 @@ def test_node_without_quorum_is_live_but_not_ready(cluster):
         ("/readyz/serializable_read", NoLeader, "503"),
     ],
 )
-async def test_livez_passes_on_rejection_and_fails_on_no_reply(path, error, status):
+async def test_livez_passes_if_node_rejects_read_and_fails_if_it_times_out(path, error, status):
     link = FakeLink()
     client = Client(front.EtcdRouter(link, has_keys=False).serve)
     stream_id = send_request(client, path, **{":method": "GET"})
@@ -117,7 +117,7 @@ def test_json_call_fails_at_its_deadline(address):
 async def test_deadline_timer_is_cancelled_when_call_closes():
     client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
     stream_id = send_request(client, "/v3/kv/range", end=False, **{"grpc-timeout": "1H"})
-    timer = client.server.streams[stream_id].timer
+    timer = client.server.streams[stream_id].deadline_timer
     client.server.connection_lost()
     assert timer.cancelled()
 
@@ -167,10 +167,10 @@ async def test_health_watch_reports_leader_loss_and_return():
         call.router.leader_changed(has_leader)
     assert [each.status for each in call.take_responses()] == [health.SERVING, health.NOT_SERVING, health.SERVING]
     call.client.server.connection_lost()
-    assert not call.router._health._watchers
+    assert not call.router._health_service._watchers
 
 
-async def test_health_accepts_only_empty_service_name():
+async def test_grpc_health_accepts_only_empty_service_name():
     known_check, unknown_check, watch = (
         FakeNodeCall(f"/grpc.health.v1.Health/{name}") for name in ("Check", "Check", "Watch")
     )
@@ -201,7 +201,7 @@ def client_with_certificate(user, is_admin=False, text=b"up 1\n"):
 def test_certificate_maps_to_user_or_admin_by_setting(user, is_admin):
     _, router, client = client_with_certificate(user, is_admin)
     exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
-    assert router._callers.client(exchange).user == pack_caller(
+    assert router._callers.client_for_request(exchange).user == pack_caller(
         Credentials(is_admin, name=user.encode()).pack(), b"host"
     )
 
@@ -335,11 +335,11 @@ async def test_range_stream_reads_next_page_only_after_sending(cancels):
         call.client.h2.reset_stream(call.stream_id)
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_000})
     call.client.step()
-    assert (len(call.link.requests), call.client.server._abandoned_count) == (2 if cancels else 3, 0)
+    assert (len(call.link.requests), call.client.server._abandoned_request_count) == (2 if cancels else 3, 0)
 
 
 @pytest.mark.process
-async def test_hash_changes_only_when_keys_change(address):
+async def test_maintenance_hash_changes_only_when_keys_change(address):
     async def current_hash():
         (response,), _ = await call_node(address, "/etcdserverpb.Maintenance/Hash")
         return response.hash

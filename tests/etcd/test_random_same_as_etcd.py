@@ -147,7 +147,7 @@ def test_random_requests_on_large_store_match_etcd(pair):
 
 
 @pytest.mark.parametrize("transport", ["gzip", "json"])
-def test_requests_at_limits_match_etcd(pair, transport):
+def test_responses_to_boundary_value_requests_match_etcd(pair, transport):
     def assert_succeeds(method, **request):
         return pair.assert_succeeds(method, request, transport)
 
@@ -230,7 +230,7 @@ def test_replaced_store_does_not_reuse_lease_ids(tmp_path):
         assert "TTL" not in call(address, "Lease/LeaseKeepAlive", {"ID": old_lease})
 
 
-def test_each_tolerated_difference_is_documented():
+def test_each_tolerated_difference_from_etcd_is_documented():
     page = (Path(__file__).parents[2] / "docs" / "etcd-compatibility.md").read_text()
     section = page.partition("\n## Differences in behavior\n")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)) >= differences.NAMES

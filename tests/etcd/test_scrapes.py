@@ -23,17 +23,17 @@ def fake_supervisor():
 
 
 async def test_concurrent_scrapes_share_one_request(monkeypatch):
-    monkeypatch.setattr(scrapes, "CACHE_S", 600)
+    monkeypatch.setattr(scrapes, "CACHE_TTL_S", 600)
     scrape, sent, frames = fake_supervisor()
-    results = [scrape() for _ in range(scrapes.WAITING_MAX + 1)]
+    results = [scrape() for _ in range(scrapes.MAX_WAITING_SCRAPES + 1)]
     frames.append([MetricsReply(b"up 1")])
-    assert await asyncio.gather(*results) == [b"up 1"] * scrapes.WAITING_MAX + [None]
+    assert await asyncio.gather(*results) == [b"up 1"] * scrapes.MAX_WAITING_SCRAPES + [None]
     assert await scrape() == b"up 1"
     assert sent == [MetricsRequest()]
 
 
-async def test_stalled_supervisor_gets_one_request_and_no_stale_data(monkeypatch):
-    monkeypatch.setattr(scrapes, "CACHE_S", 0)
+async def test_scrapes_of_stalled_supervisor_send_one_request_and_no_stale_metrics(monkeypatch):
+    monkeypatch.setattr(scrapes, "CACHE_TTL_S", 0)
     monkeypatch.setattr(scrapes, "TIMEOUT_S", 0)
     scrape, sent, frames = fake_supervisor()
     assert [await scrape(), await scrape(), len(sent)] == [None, None, 1]

@@ -10,7 +10,7 @@ from ports import free_ports
 from real_cluster import Guard
 from real_node import START_S, RealNode, until
 
-from danube_raft.node.etcd.snapshot import CALLS_MAX
+from danube_raft.node.etcd.snapshot import MAX_SNAPSHOT_CALLS
 from danube_raft.offline.saved_snapshot import load_any
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import post_json
@@ -195,7 +195,7 @@ def has_ended(open_call):
     return not open_call.is_readable(0) and b"grpc-status" in open_call._headers
 
 
-def test_conversions_run_serially_and_stop_with_their_call(tmp_path):
+def test_snapshot_conversions_run_serially_and_stop_with_their_rpc(tmp_path):
     with running_node(tmp_path) as (node, address), ExitStack() as calls:
         # More than the flow-control window of the client, so that an unread call stays open.
         for number in range(24):
@@ -204,7 +204,9 @@ def test_conversions_run_serially_and_stop_with_their_call(tmp_path):
         first_call = calls.enter_context(start_call(address, "Maintenance/Snapshot", {}))
         assert "blob" in first_call.receive()
         (converter,) = children()
-        queued_calls = [calls.enter_context(start_call(address, "Maintenance/Snapshot", {})) for _ in range(CALLS_MAX)]
+        queued_calls = [
+            calls.enter_context(start_call(address, "Maintenance/Snapshot", {})) for _ in range(MAX_SNAPSHOT_CALLS)
+        ]
         call_ok(address, "KV/Put", {"key": b"/served", "value": b"1"})
         (rejected_call,) = until(
             lambda: list(filter(has_ended, queued_calls)), "one call too many to be rejected", START_S

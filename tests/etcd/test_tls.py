@@ -89,7 +89,7 @@ async def test_swapped_symlink_reloads_certificate_and_client_ca(files):
         ("ca.pem", "empty", "etcd_client_ca_file"),
     ],
 )
-def test_unusable_files_keep_old_certificates_and_log_once(files, caplog, name, fault, cause):
+def test_failed_certificate_reload_keeps_old_certificates_and_logs_once(files, caplog, name, fault, cause):
     certificates, file = Certificates(Config(**settings(files))), files / name
     context, report, intact = certificates.context, certificates.report, file.read_bytes()
     faults = {
@@ -128,8 +128,8 @@ async def test_client_chain_with_intermediate_ca_is_verified(files, trusted_ca, 
 
 
 async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monkeypatch):
-    monkeypatch.setattr(listener, "FAILURE_LINES", 3)
-    monkeypatch.setattr(listener, "FAILURE_WINDOW_S", 600)
+    monkeypatch.setattr(listener, "MAX_LOGGED_FAILURES", 3)
+    monkeypatch.setattr(listener, "FAILURE_LOG_WINDOW_S", 600)
     caplog.set_level(logging.WARNING)
     issue(files, "stranger")
     async with serving_port(Certificates(Config(**settings(files)))) as (_, connect):
@@ -150,13 +150,13 @@ async def test_pending_handshake_counts_against_connection_limit(files):
 
 
 @pytest.mark.parametrize("days", [3, 20_000], ids=["UTCTime", "GeneralizedTime"])
-def test_file_expiry_is_earliest_certificate_expiry(tmp_path, days):
+def test_pem_file_expiry_is_earliest_certificate_expiry(tmp_path, days):
     issue(tmp_path, "late", days=30_000)
     issue(tmp_path, "early", days=days)
     pem = b"".join((tmp_path / name).read_bytes() for name in ("late.pem", "late-key.pem", "early.pem"))
     assert earliest_expiry(pem) == pytest.approx(time.time() + days * 86_400, abs=600)
 
 
-def test_admin_certificates_need_client_ca():
+def test_etcd_certificates_admin_setting_requires_client_ca():
     with pytest.raises(ConfigInvalid, match="needs etcd_client_ca_file"):
         load(flags={"etcd_listen": "127.0.0.1:2379", "etcd_certificates_admin": True})

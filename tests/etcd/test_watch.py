@@ -48,11 +48,11 @@ async def wait_until(condition):
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
     monkeypatch.setattr(FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1))
-    monkeypatch.setattr(range_watch, "RETRY_S", 0)
+    monkeypatch.setattr(range_watch, "RESTART_DELAY_S", 0)
 
 
 @pytest.mark.parametrize(("start", "expected"), [(2**63 - 1, []), (6, []), (5, [(-1, 5)]), (0, [(-1, 5)])])
-async def test_progress_is_never_before_the_start_revision(start, expected):
+async def test_watch_progress_is_never_below_the_start_revision(start, expected):
     call = call_with_watches(start_revision=start)
     call.send(progress_request={})
     reply_with_positions(call, 5, 5)
@@ -71,12 +71,12 @@ async def test_progress_does_not_overtake_buffered_events():
     call = call_with_watches()
     call.link.watch_callbacks[0](events_frame(6, has_more=True))
     call.send(progress_request={})
-    for _ in range(progress.ATTEMPTS):
+    for _ in range(progress.MAX_QUERY_ATTEMPTS):
         reply_with_positions(call, 6, 6)
     assert (take_ids_and_revisions(call), call.link.requests) == ([], [])
 
 
-async def test_position_query_is_retried_if_event_overtakes_it(monkeypatch):
+async def test_watch_progress_query_is_retried_if_newer_event_arrives(monkeypatch):
     monkeypatch.setattr(progress, "MAX_WATCH_POSITIONS", 1)
     call = call_with_watches(2)
     call.send(progress_request={})
@@ -109,7 +109,7 @@ async def test_progress_response_is_not_older_than_its_request():
     assert take_ids_and_revisions(call) == [(-1, 5), (-1, 7), (-1, 7)]
 
 
-async def test_only_idle_started_watches_get_notifications():
+async def test_only_idle_started_watches_get_progress_notifications():
     call = call_with_watches(3, progress_notify=True)
     for number, create in enumerate(({"progress_notify": True, "start_revision": 7}, {}), 3):
         call.send(create_request={"key": b"a", **create})
@@ -124,7 +124,7 @@ async def test_only_idle_started_watches_get_notifications():
     assert take_ids_and_revisions(call) == [(0, 7), (1, 7), (2, 7), (3, 7)]
 
 
-async def test_notifications_do_not_pile_up_for_stalled_client():
+async def test_progress_notifications_do_not_pile_up_for_stalled_client():
     call = call_with_watches(progress_notify=True)
     set_window(call, 0)
     await wait_until(lambda: call.link.requests)
@@ -136,7 +136,7 @@ async def test_notifications_do_not_pile_up_for_stalled_client():
     assert len(call.link.requests) == 1
 
 
-async def test_created_responses_keep_order_across_retry():
+async def test_watch_created_responses_keep_order_across_retry():
     call = FakeNodeCall(PATH)
     for number in (-(2**63), 2**63 - 1):
         call.send(create_request={"key": b"a", "watch_id": number})
@@ -150,7 +150,7 @@ async def test_created_responses_keep_order_across_retry():
 
 
 async def test_too_many_pending_watch_requests_fail_call(monkeypatch):
-    monkeypatch.setattr(stream, "QUEUED_MAX", 2)
+    monkeypatch.setattr(stream, "MAX_QUEUED_RESPONSES", 2)
     call = FakeNodeCall(PATH)
     for _ in range(3):
         call.send(create_request={"key": b"a"})
@@ -182,7 +182,7 @@ async def test_denied_watch_has_go_style_cancel_reason():
 @pytest.mark.parametrize(
     ("last_frame", "expected"), [(progress_frame(9), [9, 3, 9]), (LOST_REPLY, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])]
 )
-async def test_only_last_replay_response_has_store_revision(last_frame, expected):
+async def test_watch_replay_reports_store_revision_only_in_last_response(last_frame, expected):
     call = FakeNodeCall(PATH)
     call.send(create_request={"key": b"a", "start_revision": 2})
     for frame in (progress_frame(1, store_revision=9), events_frame(2, 3), events_frame(4), last_frame):
@@ -190,8 +190,8 @@ async def test_only_last_replay_response_has_store_revision(last_frame, expected
     assert [revision for _, revision in take_ids_and_revisions(call)] == expected
 
 
-async def test_fragments_fit_limit_and_last_is_unmarked(monkeypatch):
-    monkeypatch.setattr(range_watch, "FRAGMENT_BYTES", 1_000)
+async def test_watch_fragments_fit_size_limit_and_last_lacks_fragment_flag(monkeypatch):
+    monkeypatch.setattr(range_watch, "MAX_FRAGMENT_BYTES", 1_000)
     call = call_with_watches(fragment=True)
     for size in (400, 400, 400, 2_000):
         call.link.watch_callbacks[0](events_frame(6, has_more=True, value=bytes(size)))

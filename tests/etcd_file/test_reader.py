@@ -11,9 +11,9 @@ from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
-from danube_raft.etcd_file.bolt_pages import BRANCH, HASH_BYTES, META_BYTES, PAGE, BoltMeta
+from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.reader import LISTED_KEYS, REWRITABLE_BYTES
+from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_REWRITABLE_BYTES
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
@@ -70,14 +70,16 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
-    file.put(b"/fits", bytes(REWRITABLE_BYTES - len(b"/fits")))
+    file.put(b"/fits", bytes(MAX_REWRITABLE_BYTES - len(b"/fits")))
     file.put(b"/shrunk", bytes(REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
-    for number in range(LISTED_KEYS + 2):
+    for number in range(MAX_KEYS_IN_WARNINGS + 2):
         file.put(b"/large/%02d" % number, bytes(REQUEST_BYTES))
     loaded = load_any(file.save())
     *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
-    assert [text.split("'")[1] for text in key_warnings] == [f"/large/{number:02}" for number in range(LISTED_KEYS)]
+    assert [text.split("'")[1] for text in key_warnings] == [
+        f"/large/{number:02}" for number in range(MAX_KEYS_IN_WARNINGS)
+    ]
     assert "2 more keys" in summary_warning
     assert len(loaded.machine.history.records["/large/11"][1]) == REQUEST_BYTES
 
@@ -91,7 +93,7 @@ def test_file_locked_by_etcd_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize("page", [0, 1])
-def test_one_valid_meta_page_is_enough(tmp_path, page):
+def test_file_with_only_one_valid_meta_page_is_readable(tmp_path, page):
     path = extract_real_file(tmp_path, "3.4.23.db")
     data = bytearray(path.read_bytes())
     data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = bytes(PAGE_BYTES)
@@ -105,9 +107,9 @@ def test_one_valid_meta_page_is_enough(tmp_path, page):
 def test_meta_page_with_higher_transaction_id_is_used(tmp_path, newer_page):
     path = EditableFile(extract_real_file(tmp_path)).save()
     data = bytearray(path.read_bytes())
-    meta = BoltMeta.unpack(bytes(data[PAGE.size : PAGE.size + META_BYTES]))
-    for page, fields in ((newer_page, {"transaction": 8}), (1 - newer_page, {"transaction": 7, "root": 0})):
-        start = page * PAGE_BYTES + PAGE.size
+    meta = BoltMeta.unpack(bytes(data[PAGE_HEADER.size : PAGE_HEADER.size + META_BYTES]))
+    for page, fields in ((newer_page, {"transaction_id": 8}), (1 - newer_page, {"transaction_id": 7, "root_page": 0})):
+        start = page * PAGE_BYTES + PAGE_HEADER.size
         data[start : start + META_BYTES] = meta._replace(**fields).pack()
     path.write_bytes(data)
     assert load_any(path).machine.revision == 11
@@ -117,7 +119,7 @@ def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
     """This is what `etcdutl snapshot restore --bump-revision --mark-compacted` leaves."""
     file = EditableFile(extract_real_file(tmp_path))
     file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
-    file[buckets.META][buckets.SCHEDULED_COMPACTION] = buckets.pack_revision(1_011)
+    file[buckets.META][buckets.SCHEDULED_COMPACTION_KEY] = buckets.pack_revision(1_011)
     history = load_any(file.save()).machine.history
     assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_010, 123)
     assert (history.events, history.chains) == ([], {})
@@ -171,7 +173,7 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     assert load_any(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
 
 
-def test_quota_compacts_history_but_rejects_excess_keys(tmp_path, monkeypatch):
+def test_file_over_quota_loses_history_or_is_rejected_if_keys_exceed_it(tmp_path, monkeypatch):
     file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
@@ -186,7 +188,7 @@ def test_quota_compacts_history_but_rejects_excess_keys(tmp_path, monkeypatch):
 
 def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
-    file[buckets.META][buckets.STORAGE_VERSION] = b"3.10.0"
+    file[buckets.META][buckets.STORAGE_VERSION_KEY] = b"3.10.0"
     with pytest.raises(NewerFormat, match=r"storage version 3\.10"):
         load_any(file.save())
     file.path.write_bytes(b"".join(write_bolt({b"other": tuple})[1]))
@@ -197,8 +199,10 @@ def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
 def test_page_cycle_is_reported_as_corrupt(tmp_path):
     path = EditableFile(extract_real_file(tmp_path)).save()
     data = bytearray(path.read_bytes())
-    start = next(offset for offset in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, offset)[1] == BRANCH)
-    data[start + PAGE.size + 8 : start + PAGE.size + 16] = data[start : start + 8]
+    start = next(
+        offset for offset in range(0, len(data), PAGE_BYTES) if PAGE_HEADER.unpack_from(data, offset)[1] == BRANCH_PAGE
+    )
+    data[start + PAGE_HEADER.size + 8 : start + PAGE_HEADER.size + 16] = data[start : start + 8]
     path.write_bytes(data)
     with pytest.raises(Corrupt, match="referenced twice"):
         load_any(path)
@@ -208,7 +212,7 @@ def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
     path = extract_real_file(tmp_path)
     data, rng = path.read_bytes(), random.Random(1)
     # Without exactly its hash, a snapshot is an intact database.
-    sizes = {*range(0, len(data), 2_048), *range(HASH_BYTES, len(data), 2_048)} - {len(data) - HASH_BYTES}
+    sizes = {*range(0, len(data), 2_048), *range(SHA256_BYTES, len(data), 2_048)} - {len(data) - SHA256_BYTES}
     corrupt_variants = [data[:size] for size in sizes]
     corrupt_variants += [
         data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :] for offset in rng.sample(range(len(data)), 100)

@@ -6,7 +6,7 @@ from kv_driver import Driver
 
 from danube_raft.errors import Compacted
 from danube_raft.etcd_file import protobuf, revisions
-from danube_raft.etcd_file.buckets import TOMBSTONE, pack_revision
+from danube_raft.etcd_file.buckets import TOMBSTONE_SUFFIX, pack_revision
 from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
@@ -18,7 +18,7 @@ def put(key, create_revision, revision, version, value=b"v"):
 
 
 def delete(key, revision):
-    return pack_revision(revision) + TOMBSTONE, protobuf.encode(key)
+    return pack_revision(revision) + TOMBSTONE_SUFFIX, protobuf.encode(key)
 
 
 def imported_store(items, compaction_revision=4, level=4):
@@ -81,7 +81,7 @@ def test_txn_reading_history_gap_raises_compacted_from_level_4():
         store.execute("txn", (), steps, ())
 
 
-def test_events_in_history_gap_are_served_unless_etcd_dropped_them():
+def test_events_at_etcd_compaction_revision_are_served_unless_dropped():
     assert len(imported_store(UPDATE).poll("/", 4)[0]) == 2
     with pytest.raises(Compacted):
         imported_store([]).poll("/", 4)

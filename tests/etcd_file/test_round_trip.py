@@ -14,10 +14,10 @@ SEEDS = range(40)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
+def test_exported_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
     store = RandomStore(seed)
     file = EditableFile(write_snapshot_file(tmp_path, store.driver.machine))
-    compaction_revision = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
+    compaction_revision = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION_KEY, b"")[:8])
     assert compaction_revision <= store.compacted + 1
     actual = [int.from_bytes(revision_key[:8]) for revision_key, data in file[buckets.KEYS].items() if data]
     expected = [event[3] for event in store.events_from(max(1, compaction_revision))]
@@ -50,10 +50,10 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
     assert leases[0] == leases[1]
 
 
-def test_delete_that_old_etcd_dropped_counts_as_compacted(tmp_path):
+def test_tombstone_dropped_by_etcd_3_4_compaction_counts_as_compacted(tmp_path):
     """etcd 3.4.23 was compacted at the delete of revision 5, and did not keep it."""
     file = write_snapshot_file(tmp_path, load_any(extract_real_file(tmp_path, "3.4.23.snapshot")).machine)
-    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(6)
+    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION_KEY] == buckets.pack_revision(6)
     assert load_any(file).machine.history.oldest_revision == 5
 
 
@@ -63,5 +63,5 @@ def test_imported_history_gap_is_exported_as_compacted(tmp_path, monkeypatch):
     for value in (bytes(10_001), b"small", b"last"):
         edited_file.put(b"/a", value)
     file = write_snapshot_file(tmp_path, load_any(edited_file.save()).machine)
-    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(13)
+    assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION_KEY] == buckets.pack_revision(13)
     assert load_any(file).machine.history.oldest_revision == 13

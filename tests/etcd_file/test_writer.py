@@ -61,7 +61,7 @@ def comparable_state(machine):
     return state | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
 
 
-def test_state_round_trips_exactly(tmp_path, machine):
+def test_state_round_trips_exactly_through_etcd_file(tmp_path, machine):
     loaded = load_any(write_snapshot_file(tmp_path, machine))
     assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
     assert loaded.warnings + loaded.unsupported == ()
@@ -87,7 +87,7 @@ def test_file_contains_no_token_secret(tmp_path, machine):
     assert login_key("root", machine.users.accounts.by_name["root"]).encode() not in data
 
 
-def test_retry_after_restore_is_deduplicated_without_records(tmp_path):
+def test_retry_after_restore_is_deduplicated_but_omits_previous_value(tmp_path):
     driver = Driver()
     driver.execute("put", "/a", b"secret")
     put = "put", "/a", b"new", True
@@ -103,7 +103,7 @@ def test_private_lease_of_release_0_3_0_stays_private(tmp_path, machine, monkeyp
     assert load_any(write_snapshot_file(tmp_path, machine)).machine.leases.get(1).private
 
 
-def test_paths_and_admin_flags_become_roles(machine):
+def test_user_path_permissions_and_admin_flags_become_etcd_roles(machine):
     accounts, _ = convert_paths_to_roles(machine.users)
     assert accounts.by_name["broker"] == Account(b"", b"", ("danube-raft:broker",))
     assert accounts.roles["danube-raft:broker"] == (
@@ -147,7 +147,7 @@ def test_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     assert not [key for key in restored.history.records if "broker" in str(key)]
 
 
-def test_user_deleted_in_etcd_keeps_application_key(tmp_path, machine):
+def test_deleting_user_in_etcd_keeps_ordinary_key_with_similar_name(tmp_path, machine):
     file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/users/broker", BROKER.to_json())
     del file[buckets.USERS][b"broker"]
@@ -172,7 +172,7 @@ def test_user_record_forged_in_etcd_grants_nothing(tmp_path, machine):
 
 
 @pytest.mark.parametrize(("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")])
-def test_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
+def test_id_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
     file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.delete(b"/danube-raft/counters/ids")
     file.delete(b"/counters/ids")

@@ -15,7 +15,7 @@ import struct
 from hpack import Encoder
 
 from danube_raft.grpc.frames import PREFACE, FrameType, pack_frame
-from danube_raft.node.etcd.gateway import PATHS
+from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH
 from danube_raft.node.etcd.messages import METHODS
 
 ETCD_KINDS = ("calls", "frames", "gateway")
@@ -161,7 +161,7 @@ class EtcdInputs:
         for _ in range(rng.choice((1, 5))):
             is_corrupted = rng.random() < 0.5
             method, message = self._choose_request(rng, only_reads=is_corrupted)
-            paths = [path for path, name in PATHS.items() if name == method] or ["/health"]
+            paths = [path for path, name in GRPC_METHOD_BY_PATH.items() if name == method] or ["/health"]
             body = bytearray(json.dumps(_to_gateway_json(message)).encode())
             for _ in range(3 * is_corrupted):
                 body[rng.randrange(len(body))] = rng.randrange(256)

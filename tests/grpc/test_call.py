@@ -7,7 +7,7 @@ import pytest
 from http2_client import REQUEST, Client
 
 from danube_raft.grpc.call import GrpcCall, Status
-from danube_raft.grpc.limits import MESSAGE_BYTES
+from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 
 GZIPPED = gzip.compress(b"hello")
 
@@ -24,7 +24,7 @@ def send_compressed(data, encoding="gzip"):
     return Status(int(trailers["grpc-status"])), body[5:]
 
 
-@pytest.mark.parametrize("size", [0, 5, MESSAGE_BYTES])
+@pytest.mark.parametrize("size", [0, 5, MAX_MESSAGE_BYTES])
 def test_gzip_message_is_decompressed(size):
     assert send_compressed(gzip.compress(bytes(size))) == (Status.OK, b"%d" % size)
 
@@ -45,11 +45,11 @@ def test_undecodable_compressed_message_is_rejected(data, encoding, status):
 
 
 def test_decompression_stops_at_the_size_limit():
-    data = gzip.compress(bytes(7 * MESSAGE_BYTES))
+    data = gzip.compress(bytes(7 * MAX_MESSAGE_BYTES))
     tracemalloc.start()
     try:
         assert send_compressed(data) == (Status.RESOURCE_EXHAUSTED, b"")
-        assert tracemalloc.get_traced_memory()[1] < 4 * MESSAGE_BYTES
+        assert tracemalloc.get_traced_memory()[1] < 4 * MAX_MESSAGE_BYTES
     finally:
         tracemalloc.stop()
 

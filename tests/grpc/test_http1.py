@@ -60,7 +60,7 @@ def test_no_request_is_served_while_transport_is_paused():
 
 
 def test_unread_response_beyond_limit_closes_connection(monkeypatch):
-    monkeypatch.setattr(limits, "UNSENT_BYTES", 100)
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100)
     exchanges, close_calls = [], []
     server = Http1(lambda _: None, exchanges.append, UNKNOWN_CALLER, lambda: close_calls.append(True))
     server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")

@@ -62,7 +62,7 @@ def test_client_may_change_header_table_size(size):
     assert client.response(client.request()) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
 
 
-def test_larger_window_is_acknowledged_before_use():
+def test_larger_initial_window_setting_is_acked_before_more_data_is_sent():
     client = Client(lambda exchange: respond_immediately(exchange, bytes(100)))
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
     client.step()
@@ -88,7 +88,7 @@ def test_data_is_queued_while_transport_is_paused():
     assert (client.server.unsent_bytes, unsent_at_callback) == (0, [0])
 
 
-def test_reset_stream_holds_its_slot_until_work_is_done(monkeypatch):
+def test_reset_stream_counts_against_stream_limit_until_work_is_done(monkeypatch):
     """Otherwise a client could open and reset unlimited requests, each as costly as a completed request."""
     monkeypatch.setattr(limits, "MAX_CONCURRENT_CALLS", 2)
     client = Client()
@@ -109,8 +109,8 @@ def test_reset_stream_holds_its_slot_until_work_is_done(monkeypatch):
     assert len(client.exchanges) == 3
 
 
-def test_new_stream_is_refused_above_unsent_limit(monkeypatch):
-    monkeypatch.setattr(limits, "UNSENT_BYTES", 100_000)
+def test_new_stream_is_refused_above_unsent_bytes_limit(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
     client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
     client.request()
     refused_id = client.request()
@@ -118,13 +118,13 @@ def test_new_stream_is_refused_above_unsent_limit(monkeypatch):
 
 
 def test_new_stream_is_refused_only_once_client_stalls(monkeypatch):
-    monkeypatch.setattr(limits, "STALLED_BYTES", 100_000)
+    monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100_000)
     client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
     client.request()
-    client.server.check()
+    client.server.advance_limit_interval()
     client.request()
     assert client.resets() == {}
-    client.server.check()
+    client.server.advance_limit_interval()
     refused_id = client.request()
     assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
 
@@ -152,7 +152,7 @@ def test_long_response_is_not_copied_for_each_frame():
 
 
 def test_pings_after_responses_are_not_rate_limited(monkeypatch):
-    monkeypatch.setattr(limits, "CONTROL_FRAMES_PER_S", 10)
+    monkeypatch.setattr(limits, "MAX_CONTROL_FRAMES_PER_S", 10)
     client = Client(respond_immediately)
     for _ in range(20):
         client.request()
@@ -240,11 +240,11 @@ def test_random_frames_cause_no_crash_or_leak(seed):
         pass
     server.connection_lost()
     assert server.streams == {}
-    assert server.unsent_bytes == server.partial_bytes == 0
+    assert server.unsent_bytes == server.partial_message_bytes == 0
 
 
 def test_stalled_client_sending_more_data_is_reset(monkeypatch):
-    monkeypatch.setattr(limits, "STALLED_BYTES", 100)
+    monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100)
     client = Client()
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     stream_id = client.request(end=False)
@@ -252,14 +252,14 @@ def test_stalled_client_sending_more_data_is_reset(monkeypatch):
     exchange.send_headers(200, {})
     exchange.on_data = exchange.write
     for _ in range(2):
-        client.server.check()
+        client.server.advance_limit_interval()
         client.h2.send_data(stream_id, bytes(200))
         client.step()
     assert (client.resets(), client.server.unsent_bytes) == ({stream_id: ErrorCode.INTERNAL_ERROR}, 0)
 
 
-def test_stream_writing_above_unsent_limit_is_reset(monkeypatch):
-    monkeypatch.setattr(limits, "UNSENT_BYTES", 100_000)
+def test_stream_writing_above_unsent_bytes_limit_is_reset(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
     client = Client()
     _, second, _ = (client.request() for _ in range(3))
     for exchange, size in zip(client.exchanges, (200_000, 200_000, 10), strict=True):
@@ -290,10 +290,10 @@ def test_client_may_cancel_all_calls_at_once():
 
 
 def test_rapid_resets_close_connection(monkeypatch):
-    monkeypatch.setattr(limits, "RESET_BURST", 20)
-    monkeypatch.setattr(limits, "RESETS_PER_S", 5)
+    monkeypatch.setattr(limits, "MAX_STREAM_RESET_BURST", 20)
+    monkeypatch.setattr(limits, "MAX_STREAM_RESETS_PER_S", 5)
     server = server_after_frames(cancelled_call_frames(20))
-    server.check()
+    server.advance_limit_interval()
     server.receive(cancelled_call_frames(5, first=101))
     with pytest.raises(ConnectionFault, match="too many streams were reset"):
         server.receive(cancelled_call_frames(1, first=201))

@@ -11,7 +11,7 @@ from http2_client import REQUEST
 from danube_raft.grpc import limits
 from danube_raft.grpc import port as port_module
 from danube_raft.grpc.frames import END_HEADERS, END_STREAM, FrameType, pack_frame
-from danube_raft.grpc.headers import ZERO_TABLE_SIZE, encode_header
+from danube_raft.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
 from danube_raft.grpc.port import GrpcPort
 
 
@@ -38,15 +38,15 @@ def test_connection_has_tcp_nodelay():
     assert asyncio.run(run())
 
 
-async def test_largest_stalled_connections_close_at_port_limit(monkeypatch):
+async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monkeypatch):
     """Each client stays below the limit of a connection, and together they could fill the memory."""
-    monkeypatch.setattr(limits, "PORT_BUFFER_BYTES", 5 << 20)
+    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
     arrivals, writers = asyncio.Queue(), []
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
         port = GrpcPort(arrivals.put_nowait, 10)
         await port.listen(bound_socket)
-        port._check_timer.cancel()
+        port._limit_check_timer.cancel()
         exchanges = []
         for size in (0, 1 << 20, 2 << 20, 3 << 20, 4 << 20):
             client = H2Connection()
@@ -57,7 +57,7 @@ async def test_largest_stalled_connections_close_at_port_limit(monkeypatch):
             exchanges.append(await arrivals.get())
             exchanges[-1].send_headers(200, {})
             exchanges[-1].write(bytes(size))
-        port._check()
+        port._enforce_limits()
         await asyncio.gather(*map(closed_future, exchanges[3:]))
         assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
         for writer in writers:
@@ -67,7 +67,7 @@ async def test_largest_stalled_connections_close_at_port_limit(monkeypatch):
 
 @pytest.mark.parametrize("has_next_response", [True, False])
 async def test_ping_ack_is_sent_with_next_response_or_after_delay(monkeypatch, has_next_response):
-    monkeypatch.setattr(port_module, "DELAYED_FLUSH_S", 3_600 if has_next_response else 0.001)
+    monkeypatch.setattr(port_module, "MAX_FLUSH_DELAY_S", 3_600 if has_next_response else 0.001)
     arrivals, client = asyncio.Queue(), H2Connection()
 
     async def events_until(kind):
@@ -98,7 +98,7 @@ async def test_ping_ack_is_sent_with_next_response_or_after_delay(monkeypatch, h
         second = await request(3)
         if has_next_response:
             (connection,) = port.connections
-            assert connection._output, "the ack was sent in a separate packet"
+            assert connection._output_chunks, "the ack was sent in a separate packet"
             respond(second)
         assert (DataReceived in await events_until(PingAckReceived)) == has_next_response
         writer.close()
@@ -106,9 +106,9 @@ async def test_ping_ack_is_sent_with_next_response_or_after_delay(monkeypatch, h
 
 
 @pytest.mark.parametrize("count", [200, 2_000])
-async def test_request_burst_is_served_in_order_across_iterations(monkeypatch, count):
+async def test_request_burst_is_served_in_order_across_event_loop_iterations(monkeypatch, count):
     monkeypatch.setattr(port_module, "INPUT_BUDGET_S", 0)
-    monkeypatch.setattr(port_module, "CHUNK_BYTES", 100)
+    monkeypatch.setattr(port_module, "INPUT_CHUNK_BYTES", 100)
     loop, client = asyncio.get_running_loop(), H2Connection()
     arrivals, iteration_exchanges, iteration_sizes = asyncio.Queue(), [], []
 
@@ -125,7 +125,7 @@ async def test_request_burst_is_served_in_order_across_iterations(monkeypatch, c
     client.initiate_connection()
     client.send_headers(1, REQUEST, end_stream=True)
     preface_bytes = client.data_to_send()
-    block = ZERO_TABLE_SIZE + b"".join(encode_header(*field) for field in REQUEST)
+    block = ZERO_TABLE_SIZE_UPDATE + b"".join(encode_header(*field) for field in REQUEST)
     stream_ids = range(3, 2 * count, 2)
     requests = [pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, stream_id, block) for stream_id in stream_ids]
     with socket.socket() as bound_socket:

@@ -59,7 +59,7 @@ def check(history, *watch_logs):
     check_all(list(history.values()), watch_logs or (changes(), changes()), FIRST_REVISION, LAST_REVISION)
 
 
-def test_checker_accepts_valid_history():
+def test_history_checker_accepts_valid_history():
     check(operations())
 
 

@@ -41,7 +41,7 @@ def assert_exits_as_removed(node):
     assert node.process.wait(WAIT_S) == REMOVED_EXIT_CODE, node.log_path.read_text()
 
 
-def test_joining_requires_admin_even_for_former_member(tmp_path, keys):
+def test_wiped_former_member_needs_members_add_to_rejoin(tmp_path, keys):
     """test_containers.py covers a lost disk and new addresses."""
     with closing(RealCluster(tmp_path, 4, cluster_key_file=keys.path)) as cluster:
         *first, last = cluster.nodes

@@ -137,7 +137,7 @@ def test_black_hole_can_block_one_direction(echo, direction, received):
         assert connection_1.recv(1) == b"y"
 
 
-def test_fault_affects_only_its_source(echo):
+def test_proxy_fault_affects_only_connections_from_named_source(echo):
     ports = {}
 
     def resolve_source(port):

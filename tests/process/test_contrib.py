@@ -101,7 +101,7 @@ def test_node_exports_exactly_the_declared_metrics(reports):
 
 
 @pytest.mark.process
-def test_node_reports_exactly_the_declared_keys(reports):
+def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
     assert reports.status.keys() == NodeStatus.__annotations__.keys()
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
@@ -209,7 +209,7 @@ def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
 
 
 @needs_promtool
-def test_restart_alert_includes_cause_if_exported(tmp_path):
+def test_restart_alert_includes_cause_if_metric_exports_it(tmp_path):
     series = [{"series": series_name("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
     cause = 'process="etcd",cause="PortInUse"'
     series.append({"series": series_name(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})

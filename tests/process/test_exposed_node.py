@@ -40,7 +40,7 @@ def check_start_is_rejected(node):
     assert (result.returncode, REMEDY in result.stderr) == (ConfigInvalid.exit_code, True), result.stderr
 
 
-def test_exposed_node_rejects_enabling_auth(tmp_path, expose):
+def test_insecure_exposed_node_rejects_enabling_auth(tmp_path, expose):
     expose()
     with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)

@@ -90,7 +90,7 @@ def test_serving_node_is_healthy_ready_and_exports_metrics(shared_node):
         assert [http_get(node, path)[0] for path in ("/", "/metrics/x")] == [404, 404]
 
 
-def test_frozen_kv_server_is_not_ready_before_watchdog(shared_node):
+def test_frozen_kv_server_fails_readiness_but_not_yet_liveness(shared_node):
     until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready")
     kv = until(lambda: shared_node.child("kv-server"), "the kv-server")
     kv.send_signal(signal.SIGSTOP)

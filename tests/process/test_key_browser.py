@@ -233,7 +233,7 @@ def test_deleted_key_is_restored_unless_recreated(page, store):
     assert b"xtwoy" in store.get("/gone/note").raw
 
 
-def test_list_keeps_scroll_position_and_search_can_stop(page, store, monkeypatch):
+def test_key_list_keeps_scroll_position_and_search_can_be_stopped(page, store, monkeypatch):
     for number in range(150):
         store.put(f"/many/key-{number:03}", b"1")
     visit(page, "/many/")

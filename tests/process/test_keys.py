@@ -20,7 +20,7 @@ def danube_raft(node, directory, *arguments, **variables):
     return node.run(*arguments, cwd=directory, env=environment)
 
 
-def test_cluster_with_key_serves_only_access_key_owners(tmp_path):
+def test_cluster_with_auth_serves_only_clients_with_access_key(tmp_path):
     node = RealNode(tmp_path / "data", cluster_key_file=tmp_path / "cluster.key")
     assert danube_raft(node, tmp_path, "key", "new").returncode == 0
     with node:
@@ -45,7 +45,7 @@ def test_cluster_with_key_serves_only_access_key_owners(tmp_path):
             store.get("/topics/orders")
 
 
-def test_user_permissions_and_keys_apply_until_revoked(tmp_path, monkeypatch, capfd):
+def test_user_permissions_and_access_keys_apply_until_revoked(tmp_path, monkeypatch, capfd):
     """The commands run in this process, because there are many."""
     node = RealNode(tmp_path / "data", cluster_key_file=tmp_path / "cluster.key")
     monkeypatch.chdir(tmp_path)

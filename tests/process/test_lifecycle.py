@@ -52,7 +52,7 @@ def test_new_node_serves_its_first_put_promptly(tmp_path):
     assert any(is_within_limit(measure_first_put_s(tmp_path / str(attempt)), 4.5) for attempt in range(3))
 
 
-def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
+def test_stopped_node_exits_promptly_and_cleans_up(tmp_path):
     with RealNode(tmp_path / "data") as node:
         with node.store() as store:
             store.put("/a", 1)
@@ -134,7 +134,7 @@ def test_occupied_port_exits_with_one_error_line(tmp_path):
     assert node.endpoint in line
 
 
-def test_newer_or_corrupt_data_exits_with_its_code(tmp_path):
+def test_newer_or_corrupt_data_dir_causes_matching_exit_code(tmp_path):
     node = RealNode(build_data_dir(tmp_path / "data"))
     identity = node.data_dir / "identity.json"
     original = identity.read_bytes()

@@ -54,7 +54,7 @@ class PatchedNode(RealNode):
 
 
 @pytest.mark.parametrize("patch", [PIPE_ONLY, SIGNAL_ONLY], ids=["pipe", "signal"])
-def test_pipe_or_death_signal_alone_stops_orphaned_children(tmp_path, patch):
+def test_orphaned_children_exit_on_either_closed_pipe_or_parent_death_signal(tmp_path, patch):
     node = PatchedNode(tmp_path / "data")
     node.patch = patch
     with node:

@@ -130,7 +130,7 @@ def test_minimal_client_works_without_authentication(node):
     assert output.splitlines() == re.findall(r"print\(.*\)  # (.*)", program)
 
 
-def test_poll_after_future_revision_waits_for_it(node):
+def test_watch_poll_after_future_revision_waits_for_that_revision(node):
     with req_client(node) as send:
         response = msgpack.unpackb(send(client.pack_request("watch_poll", REQUEST_ID, "", 1_000, 10)))
         assert response[client.R_REVISION] < 1_000

@@ -49,7 +49,7 @@ def test_prefix_read_returns_every_match(store):
     assert store.count("/many/") == len(keys)
 
 
-def test_broker_startup_sequence_works(store):
+def test_store_serves_danube_broker_startup_sequence(store):
     """Cluster, namespaces, topics, registration, a watch for unassigned topics, and cleanup."""
     assert store.compare_and_swap("/cluster", None, {"name": "main"})
     assert not store.compare_and_swap("/cluster", None, {"name": "other"})
@@ -69,7 +69,7 @@ def test_broker_startup_sequence_works(store):
     assert store.get("/cluster").value == {"name": "main"}
 
 
-def test_load_reports_are_posted_and_read_in_bulk(store):
+def test_broker_load_reports_are_posted_and_read_in_bulk(store):
     report = {"topics": ["t" * 50] * 4_000}
     for broker in range(6):
         store.put(f"/cluster/load/{broker}", {**report, "broker": broker})

@@ -433,7 +433,7 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_level_3_waits_for_the_last_node_and_for_the_operator(load_release, tmp_path):
+def test_feature_level_3_waits_for_last_upgraded_node_and_operator(load_release, tmp_path):
     """Before the level rises, all nodes reject what needs it.
 
     Afterwards, release 0.2.0 rejects both the log and the snapshots.

@@ -14,7 +14,7 @@ import gzip
 from pathlib import Path
 
 from danube_raft.etcd_file import buckets, protobuf, supplement
-from danube_raft.etcd_file.bolt_pages import HASH_BYTES, META_BYTES, PAGE, BoltMeta
+from danube_raft.etcd_file.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
 from danube_raft.etcd_file.writer import write_etcd_file
@@ -57,14 +57,14 @@ class EditableFile(dict):
     def delete(self, key, position=0):
         """A position above 0 joins the previous revision."""
         self.revision += not position
-        bucket_key = buckets.pack_revision(self.revision, position) + buckets.TOMBSTONE
+        bucket_key = buckets.pack_revision(self.revision, position) + buckets.TOMBSTONE_SUFFIX
         self[buckets.KEYS][bucket_key] = protobuf.encode(key)
 
     def save(self):
         """Write a database without a checksum, to which bbolt has committed."""
         content = {name: sorted(items.items()).copy for name, items in self.items()}
-        data = bytearray(b"".join(write_bolt(content)[1])[:-HASH_BYTES])
-        meta_slice = slice(PAGE_BYTES + PAGE.size, PAGE_BYTES + PAGE.size + META_BYTES)
-        data[meta_slice] = BoltMeta.unpack(bytes(data[meta_slice]))._replace(transaction=9).pack()
+        data = bytearray(b"".join(write_bolt(content)[1])[:-SHA256_BYTES])
+        meta_slice = slice(PAGE_BYTES + PAGE_HEADER.size, PAGE_BYTES + PAGE_HEADER.size + META_BYTES)
+        data[meta_slice] = BoltMeta.unpack(bytes(data[meta_slice]))._replace(transaction_id=9).pack()
         self.path.write_bytes(data)
         return self.path

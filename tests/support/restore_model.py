@@ -106,7 +106,7 @@ class Model:
         self.oldest, self.events_after = max(1, compaction), max(0, compaction - 1)
         if compaction > 1 and len(self.dropped_deletes) == len(last_changes):
             self.events_after = compaction
-        meta = {buckets.FINISHED_COMPACTION: buckets.pack_revision(compaction)} if compaction else {}
+        meta = {buckets.FINISHED_COMPACTION_KEY: buckets.pack_revision(compaction)} if compaction else {}
         leases = [(lease.to_bytes(8), protobuf.encode(lease, TTL_S)) for lease in sorted(self.leases)]
         content = {
             **dict.fromkeys((buckets.AUTH, buckets.USERS, buckets.ROLES), tuple),
@@ -122,7 +122,7 @@ class Model:
                 name = buckets.pack_revision(revision, position)
                 if version is None:
                     if revision >= compaction and (revision, key) not in self.dropped_deletes:
-                        yield name + buckets.TOMBSTONE, protobuf.encode(key)
+                        yield name + buckets.TOMBSTONE_SUFFIX, protobuf.encode(key)
                 elif revision >= compaction or self.states[compaction].get(key) == version:
                     value, lease, created, _, count = version
                     yield name, protobuf.encode(key, created, revision, count, value, lease)

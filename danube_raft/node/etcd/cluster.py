@@ -16,43 +16,45 @@ from danube_raft.errors import MemberExists, MemberNotFound, NoLeader, Uncertain
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, with_header
-from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
+from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, WireReply
 from danube_raft.wire.cluster_operations import ChangeMembersOp, LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress
 
-ATTEMPTS = 30
-PAUSE_MS = 100
-"""With `ATTEMPTS`, this covers an election."""
-START_WAIT_S = 2.0
+MAX_LEADER_ATTEMPTS = 30
+RETRY_DELAY_MS = 100
+"""With `MAX_LEADER_ATTEMPTS`, this covers an election."""
+CHANGE_START_TIMEOUT_S = 2.0
 """How long a change waits for a new node to respond or a learner to catch up. The error must reach etcdctl before its
 5 s timeout."""
-CHANGE_WAIT_S = 60.0
+CHANGE_TIMEOUT_S = 60.0
 """How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
 DEADLINE_MARGIN_S = 0.5
 """A change fails this long before the client's deadline, so that the client receives the reason."""
 
 
-def _pause() -> Procedure:
-    """Wait for `PAUSE_MS`, or until the leader changes."""
+def _wait_before_retry() -> Procedure:
+    """Wait for `RETRY_DELAY_MS`, or until the leader changes."""
     leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
-    yield NodeRequest(LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=PAUSE_MS))
+    yield NodeRequest(
+        LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=RETRY_DELAY_MS)
+    )
 
 
 def _query_leader(node_request: NodeRequest) -> Procedure:
     """Send a query to the leader. Retry during an election, which removing the leader causes."""
-    for _ in range(ATTEMPTS - 1):
+    for _ in range(MAX_LEADER_ATTEMPTS - 1):
         try:
             return (yield node_request)
         except EtcdError as error:
             if error.code != NoLeader.code:
                 raise
-        yield from _pause()
+        yield from _wait_before_retry()
     return (yield node_request)
 
 
-def _add_members(response: Any, reply: WireReply) -> Any:
+def _fill_member_list(response: Any, reply: WireReply) -> Any:
     """Add all members to a response. As in etcd, its header has no revision."""
     for member in MembersOp.read_result(reply[R_RESULT:]).members:
         response.members.add(
@@ -70,33 +72,33 @@ def list_members(request: Any) -> Procedure:
     """Serve MemberList. Only a linearizable request needs a quorum."""
     if request.linearizable:
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-    return _add_members(messages.MemberListResponse(), (yield from _query_leader(NodeRequest(MembersOp()))))
+    return _fill_member_list(messages.MemberListResponse(), (yield from _query_leader(NodeRequest(MembersOp()))))
 
 
 class _MemberChange:
     """One call that changes the membership or the leader. `timeout_ms` is the client's timeout, or 0."""
 
     def __init__(self, action: str, member: str, timeout_ms: int, learner: bool = False) -> None:
-        self._action, self._member, self._learner = action, member, learner
+        self._action, self._member, self._is_learner = action, member, learner
         self._started_at = monotonic()
         timeout_s = timeout_ms / 1_000
-        self._limit_s = (
-            min(CHANGE_WAIT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2)) if timeout_ms else CHANGE_WAIT_S
+        self._time_limit_s = (
+            min(CHANGE_TIMEOUT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2)) if timeout_ms else CHANGE_TIMEOUT_S
         )
         self._first_reply_at: float | None = None
-        """`START_WAIT_S` counts from the leader's first reply, because an election may have preceded it."""
+        """`CHANGE_START_TIMEOUT_S` counts from the leader's first reply, because an election may have preceded it."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 
     def run(self, response: Any = None) -> Procedure:
         """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
         try:
-            reply = yield from self._poll()
+            reply = yield from self._poll_until_done()
             self._may_have_started = True
             return (
                 reply
                 if response is None
-                else _add_members(response, (yield from _query_leader(NodeRequest(MembersOp()))))
+                else _fill_member_list(response, (yield from _query_leader(NodeRequest(MembersOp()))))
             )
         except EtcdError as error:
             # No request can change a member that does not exist.
@@ -112,54 +114,54 @@ class _MemberChange:
 
     @property
     def _remaining_ms(self) -> int:
-        return round(1_000 * (self._started_at + self._limit_s - monotonic()))
+        return round(1_000 * (self._started_at + self._time_limit_s - monotonic()))
 
     @property
     def _is_out_of_time(self) -> bool:
         """Whether the time is too short for a pause and another request."""
-        return self._remaining_ms <= 2 * PAUSE_MS
+        return self._remaining_ms <= 2 * RETRY_DELAY_MS
 
-    def _poll(self) -> Procedure:
+    def _poll_until_done(self) -> Procedure:
         """Poll until the change is complete, also during the election that follows the leader's removal."""
-        change, failures = ChangeMembersOp(action=self._action, node=self._member, learner=self._learner), 0
+        change, failure_count = ChangeMembersOp(action=self._action, node=self._member, learner=self._is_learner), 0
         while True:
             try:
-                reply = yield NodeRequest(change, timeout_ms=min(max(1, self._remaining_ms), TIMEOUT_MS))
+                reply = yield NodeRequest(change, timeout_ms=min(max(1, self._remaining_ms), NODE_REQUEST_TIMEOUT_MS))
             except EtcdError as error:
                 self._may_have_started |= error.code == Uncertain.code
-                failures += 1
+                failure_count += 1
                 is_transient = error.code in (NoLeader.code, Uncertain.code)
-                if not is_transient or failures == ATTEMPTS or self._is_out_of_time:
+                if not is_transient or failure_count == MAX_LEADER_ATTEMPTS or self._is_out_of_time:
                     raise
             else:
                 progress = change.read_result(reply[R_RESULT:]).progress
                 if progress["done"]:
                     return reply
-                failures = 0
+                failure_count = 0
                 self._check_progress(progress)
-            yield from _pause()
+            yield from _wait_before_retry()
 
-    def _check_progress(self, state: MemberChangeProgress) -> None:
+    def _check_progress(self, progress: MemberChangeProgress) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
         if self._first_reply_at is None:
             self._first_reply_at = monotonic()
-        if self._action == "add" and not state["node_id"]:
-            obstacle = (
+        if self._action == "add" and not progress["node_id"]:
+            rejection_reason = (
                 f"cannot add {self._member}: no node responds at this address; start the node first, with members "
                 "of this cluster as its seed_nodes, then add it"
             )
-        elif self._action == "promote" and state["entries"]:
-            obstacle = "can only promote a learner member which is in sync with leader"
+        elif self._action == "promote" and progress["entries"]:
+            rejection_reason = "can only promote a learner member which is in sync with leader"
         else:
-            obstacle, self._may_have_started = "", True
+            rejection_reason, self._may_have_started = "", True
         if self._may_have_started:
             if self._is_out_of_time:
-                raise server_error(Status.UNAVAILABLE, state["waiting"])
-        elif self._is_out_of_time or monotonic() - self._first_reply_at >= START_WAIT_S:
-            raise server_error(Status.FAILED_PRECONDITION, obstacle)
+                raise server_error(Status.UNAVAILABLE, progress["waiting"])
+        elif self._is_out_of_time or monotonic() - self._first_reply_at >= CHANGE_START_TIMEOUT_S:
+            raise server_error(Status.FAILED_PRECONDITION, rejection_reason)
 
 
-def serve_change(service: Callable[[int, Any], Procedure], call: Rpc, client: Client) -> None:
+def serve_member_change(service: Callable[[int, Any], Procedure], call: Rpc, client: Client) -> None:
     """Serve a unary call whose service also takes the client's timeout."""
     serve_unary(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
 

@@ -9,11 +9,11 @@ from typing import Any
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import POLL_MS, PUT_ARGUMENTS, await_change, join_queue, read_waiters
+from danube_raft.node.etcd.locks import POLL_WAIT_MS, PUT_ARGUMENT_COUNT, await_change, join_queue, read_waiters
 from danube_raft.node.etcd.records import (
-    FINAL_STATUSES,
+    NON_RETRYABLE_STATUSES,
     EtcdError,
-    clamp,
+    clamp_to_node_integer,
     fill_key_value,
     to_node_lease_id,
     with_header,
@@ -27,21 +27,23 @@ from danube_raft.wire.records import EVENT_KIND, EVENT_RECORD, KEY, MOD_REVISION
 from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
 from danube_raft.wire.watch_operations import WatchPollOp
 
-RETRY_S = 0.2
+RETRY_DELAY_S = 0.2
 
 
 def campaign(request: Any) -> Procedure:
     """Serve Campaign: wait until this candidate leads."""
-    head = yield from join_queue(request.name, request.lease, request.value)
-    leader = messages.LeaderKey(name=request.name, key=head.key, rev=head.create_revision, lease=head.lease)
-    return with_header(messages.CampaignResponse(leader=leader), head.reply)
+    queue_head = yield from join_queue(request.name, request.lease, request.value)
+    leader = messages.LeaderKey(
+        name=request.name, key=queue_head.key, rev=queue_head.create_revision, lease=queue_head.lease
+    )
+    return with_header(messages.CampaignResponse(leader=leader), queue_head.reply)
 
 
 def proclaim(request: Any) -> Procedure:
     """Serve Proclaim: update the leader's value."""
     leader = request.leader
-    put = PutStep(key=leader.key, value=request.value, lease=to_node_lease_id(leader.lease))
-    reply = yield from _apply_as_leader(leader, put.to_step(PUT_ARGUMENTS))
+    put_step = PutStep(key=leader.key, value=request.value, lease=to_node_lease_id(leader.lease))
+    reply = yield from _apply_as_leader(leader, put_step.to_step(PUT_ARGUMENT_COUNT))
     if not TxnOp.read_result(reply[R_RESULT:]).succeeded:
         raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")
     return with_header(messages.ProclaimResponse(), reply)
@@ -57,17 +59,19 @@ def _apply_as_leader(leader: Any, step: WireStep) -> Generator[NodeRequest, Wire
     """Apply a transaction step, provided that the leader's key still has that leader's create revision."""
     if not leader.key:
         raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
-    is_leader = short_condition(field="create_revision", key=leader.key, expected=clamp(leader.rev))
-    return (yield NodeRequest(TxnOp(compare=(is_leader,), then=(step,))))
+    leader_condition = short_condition(
+        field="create_revision", key=leader.key, expected=clamp_to_node_integer(leader.rev)
+    )
+    return (yield NodeRequest(TxnOp(compare=(leader_condition,), then=(step,))))
 
 
 def get_leader(request: Any) -> Procedure:
     """Serve Leader."""
-    queue, reply = yield from read_waiters(request.name)
-    if not queue:
+    candidates, reply = yield from read_waiters(request.name)
+    if not candidates:
         raise EtcdError(Status.NOT_FOUND, "election: no leader")
     response = messages.LeaderResponse()
-    fill_key_value(response.kv, queue[0])
+    fill_key_value(response.kv, candidates[0])
     return with_header(response, reply)
 
 
@@ -88,43 +92,43 @@ class Observer:
     def __init__(self, call: Rpc, client: Client, name: bytes) -> None:
         self._call = call
         self._client = client
-        self._name = name
+        self._election_name = name
         self._sent_revision = 0
         """The revision of the last change sent to the client."""
-        self._key: bytes | None = None
+        self._leader_key: bytes | None = None
         """The leader's key, or None if it is unknown."""
-        self._revision = 0
+        self._observed_revision = 0
         """All changes to that key up to this revision have been sent."""
 
     def poll(self) -> None:
         """Find the leader or wait for its next change, and send any update to the client."""
         if not self._call.exchange.is_finished:
-            procedure = self._find_leader() if self._key is None else self._follow(self._key)
-            self._call.exchange.on_close = self._client.run(procedure, lambda _: self.poll(), self._fail).cancel
+            procedure = self._find_leader() if self._leader_key is None else self._follow_leader_key(self._leader_key)
+            self._call.exchange.on_close = self._client.run(procedure, lambda _: self.poll(), self._on_error).cancel
 
     def _find_leader(self) -> Procedure:
-        queue, reply = yield from read_waiters(self._name)
-        self._revision = reply[R_REVISION]
-        if queue:
-            self._key = key_bytes(queue[0][KEY])
-            self._send_leader(queue[0], reply, self._revision)
+        candidates, reply = yield from read_waiters(self._election_name)
+        self._observed_revision = reply[R_REVISION]
+        if candidates:
+            self._leader_key = key_bytes(candidates[0][KEY])
+            self._send_leader(candidates[0], reply, self._observed_revision)
         else:
-            yield from await_change(self._name + b"/", self._revision)
+            yield from await_change(self._election_name + b"/", self._observed_revision)
 
-    def _follow(self, key: bytes) -> Procedure:
+    def _follow_leader_key(self, key: bytes) -> Procedure:
         """Send the leader's next proclamations. The queue may be long, so it is reread only on a leader change."""
-        reply = yield from await_change(key, self._revision)
+        reply = yield from await_change(key, self._observed_revision)
         if reply is None:
-            self._key = None
+            self._leader_key = None
             return
         changes = WatchPollOp.read_result(reply[R_RESULT:])
-        self._revision = changes.after_revision
+        self._observed_revision = changes.after_revision
         for event in changes.events:
             record = event[EVENT_RECORD]
             if key_bytes(record[KEY]) != key:
                 continue
             if event[EVENT_KIND] == DELETE_EVENT:
-                self._key = None
+                self._leader_key = None
                 return
             self._send_leader(record, reply, record[MOD_REVISION])
 
@@ -136,10 +140,10 @@ class Observer:
             fill_key_value(response.kv, record)
             self._call.send(response.SerializeToString())
 
-    def _fail(self, error: EtcdError) -> None:
-        if error.status in FINAL_STATUSES:
+    def _on_error(self, error: EtcdError) -> None:
+        if error.status in NON_RETRYABLE_STATUSES:
             self._call.finish(status=error.status, text=error.text)
             return
         # A queue that exceeds the memory limit is unlikely to shrink soon.
-        pause_s = POLL_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_S
+        pause_s = POLL_WAIT_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_DELAY_S
         asyncio.get_running_loop().call_later(pause_s, self.poll)

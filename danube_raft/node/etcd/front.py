@@ -26,7 +26,7 @@ from danube_raft.node.etcd import (
 )
 from danube_raft.node.etcd.auth.callers import Callers
 from danube_raft.node.etcd.auth.calls import AuthService
-from danube_raft.node.etcd.gateway import PATHS, JsonCall, respond_error, respond_json
+from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
@@ -37,16 +37,16 @@ from danube_raft.node.transport.node_link import NodeLink
 from danube_raft.wire.client import R_RESULT, R_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 
-NEEDS_LEADER = "hasleader"
+REQUIRE_LEADER_HEADER = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
-JSON_NEEDS_LEADER = f"grpc-metadata-{NEEDS_LEADER}"
-LEADERLESS_S: Final = 3.0
+JSON_REQUIRE_LEADER_HEADER = f"grpc-metadata-{REQUIRE_LEADER_HEADER}"
+LEADERLESS_GRACE_S: Final = 3.0
 """As in etcd, open calls survive this long without a leader. An election takes much less time."""
-POLL_MS: Final = 10_000
-CHECK_MS: Final = 1_000
-RETRY_S: Final = 0.1
-SWEEP_MIN: Final = 100
-VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.ETCD_VERSION)
+LEADER_POLL_WAIT_MS: Final = 10_000
+LEADER_QUERY_TIMEOUT_MS: Final = 1_000
+RETRY_DELAY_S: Final = 0.1
+MIN_CALLS_BEFORE_SWEEP: Final = 100
+VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.read_range,
@@ -82,10 +82,10 @@ STREAMING_METHODS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 
 HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     **{path: partial(serve_unary, service) for path, service in UNARY_METHODS.items()},
-    "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_change, cluster.add_member),
-    "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_change, cluster.remove_member),
-    "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_change, cluster.promote_member),
-    "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_change, cluster.move_leader),
+    "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_member_change, cluster.add_member),
+    "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_member_change, cluster.remove_member),
+    "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_member_change, cluster.promote_member),
+    "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_member_change, cluster.move_leader),
     **STREAMING_METHODS,
 }
 
@@ -98,22 +98,22 @@ class EtcdRouter:
     """Serves the requests of all connections."""
 
     def __init__(self, link: NodeLink, has_keys: bool, metrics: FetchMetrics | None = None) -> None:
-        self._metrics = metrics
+        self._fetch_metrics = metrics
         self._callers = Callers(link, has_keys)
-        self._health = Health()
+        self._health_service = Health()
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService(self._callers.accepts_passwords).handlers,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
-            "/grpc.health.v1.Health/Check": partial(serve_unary, self._health.check),
-            "/grpc.health.v1.Health/Watch": self._health.watch,
+            "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
+            "/grpc.health.v1.Health/Watch": self._health_service.watch,
         }
-        self._prober = Client(link, NODE_USER)
+        self._probe_client = Client(link, NODE_USER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
         self._calls_needing_leader: set[Rpc] = set()
         """Calls that require a leader, including completed calls that have not been swept yet."""
-        self._sweep_at = SWEEP_MIN
+        self._sweep_threshold = MIN_CALLS_BEFORE_SWEEP
         """The size of `_calls_needing_leader` at which completed calls are swept."""
         self._leaderless_timer: asyncio.TimerHandle | None = None
 
@@ -130,12 +130,12 @@ class EtcdRouter:
         elif path in METHODS:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
-            if fields.get(NEEDS_LEADER) != "true" or self._admit_leader_call(call, method):
-                self._handlers[path](call, self._callers.client(exchange))
+            if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_leader_call(call, method):
+                self._handlers[path](call, self._callers.client_for_request(exchange))
         else:
-            self._serve_other(exchange, path)
+            self._serve_non_grpc_path(exchange, path)
 
-    def _serve_other(self, exchange: Exchange, path: str) -> None:
+    def _serve_non_grpc_path(self, exchange: Exchange, path: str) -> None:
         fields = exchange.headers.fields
         if fields.get("content-type", "").startswith("application/grpc"):
             # Respond immediately, because the client of a streaming method waits for a response before it half-closes.
@@ -143,30 +143,30 @@ class EtcdRouter:
             return
         if path.startswith("/v3beta/"):
             path = path.replace("/v3beta/", "/v3/", 1)
-        if path in PATHS and fields[":method"] == "POST":
-            self._serve_json(exchange, PATHS[path])
+        if path in GRPC_METHOD_BY_PATH and fields[":method"] == "POST":
+            self._serve_json(exchange, GRPC_METHOD_BY_PATH[path])
         else:
             # An earlier response would reset the stream, and a client that is still sending may report only the reset.
-            exchange.on_end = lambda: self._serve_plain(exchange, path)
+            exchange.on_end = lambda: self._serve_plain_http(exchange, path)
 
     def _serve_json(self, exchange: Exchange, path: str) -> None:
         call = JsonCall(exchange, path)
-        if exchange.headers.fields.get(JSON_NEEDS_LEADER) != "true":
-            self._handlers[path](call, self._callers.client(exchange))
+        if exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) != "true":
+            self._handlers[path](call, self._callers.client_for_request(exchange))
         elif not self.has_leader:
             call.on_end = partial(_fail_leaderless, call)
         elif self._admit_leader_call(call, METHODS[path]):
-            self._handlers[path](call, self._callers.client(exchange))
+            self._handlers[path](call, self._callers.client_for_request(exchange))
 
-    def _serve_plain(self, exchange: Exchange, path: str) -> None:
-        if path in PATHS:
+    def _serve_plain_http(self, exchange: Exchange, path: str) -> None:
+        if path in GRPC_METHOD_BY_PATH:
             respond_error(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
         elif path == "/version":
-            respond_json(exchange, 200, VERSIONS)
+            respond_json(exchange, 200, VERSION_RESPONSE)
         elif path in probes.PATHS:
-            probes.serve(exchange, path, self._prober, self.has_leader)
-        elif path == "/metrics" and self._metrics is not None:
-            serve_metrics(exchange, self._callers.client(exchange), self._metrics)
+            probes.serve(exchange, path, self._probe_client, self.has_leader)
+        elif path == "/metrics" and self._fetch_metrics is not None:
+            serve_metrics(exchange, self._callers.client_for_request(exchange), self._fetch_metrics)
         elif reason := unsupported.explain_route(path):
             respond_error(exchange, 501, Status.UNIMPLEMENTED, reason)
         else:
@@ -179,22 +179,22 @@ class EtcdRouter:
             return False
         if method.is_server_streaming:
             self._calls_needing_leader.add(call)
-            if len(self._calls_needing_leader) >= self._sweep_at:
+            if len(self._calls_needing_leader) >= self._sweep_threshold:
                 self._calls_needing_leader = {
                     open_call for open_call in self._calls_needing_leader if not open_call.exchange.is_finished
                 }
-                self._sweep_at = max(SWEEP_MIN, 2 * len(self._calls_needing_leader))
+                self._sweep_threshold = max(MIN_CALLS_BEFORE_SWEEP, 2 * len(self._calls_needing_leader))
         return True
 
     def leader_changed(self, has_leader: bool) -> None:
         """Record whether the node has a leader."""
         self.has_leader = has_leader
-        self._health.set_serving(has_leader)
+        self._health_service.set_serving(has_leader)
         if has_leader and self._leaderless_timer is not None:
             self._leaderless_timer.cancel()
             self._leaderless_timer = None
         elif not has_leader and self._leaderless_timer is None:
-            self._leaderless_timer = asyncio.get_running_loop().call_later(LEADERLESS_S, self._fail_leader_calls)
+            self._leaderless_timer = asyncio.get_running_loop().call_later(LEADERLESS_GRACE_S, self._fail_leader_calls)
 
     def _fail_leader_calls(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
@@ -216,25 +216,27 @@ class LeaderPoll:
         self._link = link
         self._on_change = on_change
 
-    def check(self) -> None:
+    def query_leader(self) -> None:
         """Query the node's current leader, then follow leader changes."""
-        self._send(LeadershipPollOp(), self._on_check_reply, CHECK_MS)
+        self._send(LeadershipPollOp(), self._on_query_reply, LEADER_QUERY_TIMEOUT_MS)
 
     def _send(self, poll: LeadershipPollOp, on_reply: Callable[[WireReply], None], timeout_ms: int) -> None:
         self._link.request(b"", poll.declaration.name, poll, on_reply, timeout_ms=timeout_ms)
 
-    def _on_check_reply(self, reply: WireReply) -> None:
+    def _on_query_reply(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
             self._on_change(False)
-            asyncio.get_running_loop().call_later(RETRY_S, self.check)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.query_leader)
         else:
             self._on_poll_reply(reply)
 
     def _on_poll_reply(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
-            self.check()
+            self.query_leader()
             return
         leadership = LeadershipPollOp.read_result(reply[R_RESULT:])
         self._on_change(leadership.leader_id != 0)
-        poll = LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=POLL_MS)
-        self._send(poll, self._on_poll_reply, 2 * POLL_MS)
+        poll = LeadershipPollOp(
+            known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=LEADER_POLL_WAIT_MS
+        )
+        self._send(poll, self._on_poll_reply, 2 * LEADER_POLL_WAIT_MS)

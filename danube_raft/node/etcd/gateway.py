@@ -16,8 +16,8 @@ from typing import Any, Final
 from google.protobuf import json_format
 
 from danube_raft.grpc.call import Status
-from danube_raft.grpc.exchange import Exchange, Fields, ignore
-from danube_raft.grpc.limits import MESSAGE_BYTES
+from danube_raft.grpc.exchange import Exchange, HeaderFields, ignore
+from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 from danube_raft.node.etcd.messages import METHODS
 
 _METHOD_BY_PATH: Final = {
@@ -64,7 +64,7 @@ _METHOD_BY_PATH: Final = {
     "auth/role/grant": "Auth/RoleGrantPermission",
     "auth/role/revoke": "Auth/RoleRevokePermission",
 }
-PATHS: Final = {
+GRPC_METHOD_BY_PATH: Final = {
     **{f"/v3/{path}": f"/etcdserverpb.{method}" for path, method in _METHOD_BY_PATH.items()},
     **{f"/v3/lock/{name}": f"/v3lockpb.Lock/{name.capitalize()}" for name in ("lock", "unlock")},
     **{
@@ -73,7 +73,7 @@ PATHS: Final = {
     },
 }
 """The gRPC method for each gateway path."""
-HTTP_STATUS: Final = {
+HTTP_STATUS_BY_GRPC_STATUS: Final = {
     Status.INVALID_ARGUMENT: 400,
     Status.DEADLINE_EXCEEDED: 504,
     Status.NOT_FOUND: 404,
@@ -89,16 +89,16 @@ HTTP_STATUS: Final = {
     Status.DATA_LOSS: 500,
     Status.UNKNOWN: 500,
 }
-_JSON: Final = {"content-type": "application/json"}
-_SPACE: Final = re.compile(r"\s*")
-_BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
+_JSON_HEADERS: Final = {"content-type": "application/json"}
+_WHITESPACE_PATTERN: Final = re.compile(r"\s*")
+_BASE64_PATTERN: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 
 
 def _encode_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def respond(exchange: Exchange, status: int, body: bytes, fields: Fields) -> None:
+def respond(exchange: Exchange, status: int, body: bytes, fields: HeaderFields) -> None:
     """Send a whole response."""
     exchange.send_headers(status, {**fields, "content-length": str(len(body))})
     if exchange.headers.fields[":method"] != "HEAD":
@@ -108,7 +108,7 @@ def respond(exchange: Exchange, status: int, body: bytes, fields: Fields) -> Non
 
 def respond_json(exchange: Exchange, status: int, value: Any) -> None:
     """Respond with a JSON value."""
-    respond(exchange, status, _encode_json(value), _JSON)
+    respond(exchange, status, _encode_json(value), _JSON_HEADERS)
 
 
 def respond_error(exchange: Exchange, http_status: int, status: Status, text: str) -> None:
@@ -125,7 +125,9 @@ def _check_base64(descriptor: Any, message: dict[str, Any]) -> None:
                 continue
             if field.message_type is not None and isinstance(element, dict):
                 _check_base64(field.message_type, element)
-            elif field.type == field.TYPE_BYTES and not (isinstance(element, str) and _BASE64.fullmatch(element)):
+            elif field.type == field.TYPE_BYTES and not (
+                isinstance(element, str) and _BASE64_PATTERN.fullmatch(element)
+            ):
                 raise json_format.ParseError(f"{name} must be base64")
 
 
@@ -137,31 +139,31 @@ class JsonCall:
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
         self._method = METHODS[path]
-        self._body: list[bytes] = []
-        self._size = 0
+        self._body_chunks: list[bytes] = []
+        self._body_bytes = 0
         self._has_sent_headers = False
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
         if (timeout_ms := exchange.headers.timeout_ms) is not None:
             # A gRPC client enforces its own deadline. A JSON client relies on the server.
-            expire = partial(self.finish, None, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
-            exchange.timer = asyncio.get_running_loop().call_later(timeout_ms / 1_000, expire)
+            on_deadline = partial(self.finish, None, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+            exchange.deadline_timer = asyncio.get_running_loop().call_later(timeout_ms / 1_000, on_deadline)
 
     def _receive(self, data: bytes) -> None:
-        self._size += len(data)
-        if self._size > MESSAGE_BYTES or not self.exchange.set_partial_bytes(self._size):
+        self._body_bytes += len(data)
+        if self._body_bytes > MAX_MESSAGE_BYTES or not self.exchange.set_partial_bytes(self._body_bytes):
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="the request is too large")
         else:
-            self._body.append(data)
+            self._body_chunks.append(data)
 
     def _on_request_end(self) -> None:
         """Process the request body, which may contain several concatenated JSON messages."""
         decoder, offset = json.JSONDecoder(), 0
         try:
-            text = b"".join(self._body).decode().strip() or "{}"
+            text = b"".join(self._body_chunks).decode().strip() or "{}"
             while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
                 value, offset = decoder.raw_decode(text, offset)
-                offset = _SPACE.match(text, offset).end()  # type: ignore[union-attr]
+                offset = _WHITESPACE_PATTERN.match(text, offset).end()  # type: ignore[union-attr]
                 self.on_message(self._parse_message(value))
         except (ValueError, TypeError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
@@ -180,7 +182,7 @@ class JsonCall:
     def open(self) -> None:
         if self._method.is_server_streaming and not self._has_sent_headers:
             self._has_sent_headers = True
-            self.exchange.send_headers(200, _JSON)
+            self.exchange.send_headers(200, _JSON_HEADERS)
 
     def send(self, message: bytes) -> None:
         self.open()
@@ -190,7 +192,7 @@ class JsonCall:
         self.on_message = self.on_end = ignore
         if not self._has_sent_headers:
             if status:
-                respond_error(self.exchange, HTTP_STATUS[status], status, text)
+                respond_error(self.exchange, HTTP_STATUS_BY_GRPC_STATUS[status], status, text)
             else:
                 respond_json(self.exchange, 200, {} if message is None else self._to_json(message))
             return
@@ -201,7 +203,7 @@ class JsonCall:
             error = {
                 "code": int(status),
                 "grpc_code": int(status),
-                "http_code": HTTP_STATUS[status],
+                "http_code": HTTP_STATUS_BY_GRPC_STATUS[status],
                 "message": text,
             }
             self.exchange.write(_encode_json({"error": error}) + b"\n")

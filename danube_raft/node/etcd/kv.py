@@ -33,7 +33,7 @@ from danube_raft.wire.transactions import DeleteRangeStep, PutStep, TxnOp
 
 ETCD_SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
 """The field name of each value of etcd's `SortTarget` enum."""
-DESCEND: Final = 2
+SORT_DESCENDING: Final = 2
 
 
 # ---------------------------------------------------------------- reading
@@ -42,14 +42,14 @@ DESCEND: Final = 2
 def read_range(request: Any) -> Procedure:
     """Serve Range."""
     check_key(request.key)
-    check_order(request)
-    level = STALE if request.serializable else LINEARIZABLE
+    check_sort_options(request)
+    consistency = STALE if request.serializable else LINEARIZABLE
     if not is_one_key(request):
-        with PageBudget() as budget:
-            return (yield from _read_all_pages(request, level, budget))
+        with PageBudget() as page_budget:
+            return (yield from _read_all_pages(request, consistency, page_budget))
     response = messages.RangeResponse()
     revision = positive_or_none(request.revision)
-    reply = yield NodeRequest(GetOp(key=request.key, revision=revision, watchable=revision is not None), level)
+    reply = yield NodeRequest(GetOp(key=request.key, revision=revision, watchable=revision is not None), consistency)
     record = GetOp.read_result(reply[R_RESULT:]).record
     if record is not None:
         response.count = 1
@@ -58,9 +58,9 @@ def read_range(request: Any) -> Procedure:
     return with_header(response, reply)
 
 
-def check_order(request: Any) -> None:
+def check_sort_options(request: Any) -> None:
     """Raise EtcdError unless the sort options of a Range request are valid."""
-    if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(ETCD_SORT_TARGETS):
+    if not 0 <= request.sort_order <= SORT_DESCENDING or not 0 <= request.sort_target < len(ETCD_SORT_TARGETS):
         raise server_error(Status.INVALID_ARGUMENT, "invalid sort option")
 
 
@@ -87,25 +87,27 @@ def _add_record(response: Any, record: WireRecord, keys_only: bool) -> None:
         kv.value = b""
 
 
-def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[NodeRequest, WireReply, ChunkedRange]:
+def _read_all_pages(
+    request: Any, consistency: str, page_budget: PageBudget
+) -> Generator[NodeRequest, WireReply, ChunkedRange]:
     """Read a range page by page. Sorting by anything but the key requires reading the whole range."""
     needs_sorting = bool(
         request.sort_target or request.min_mod_revision or request.max_mod_revision
         or request.min_create_revision or request.max_create_revision
     )  # fmt: skip
-    reverse = request.sort_order == DESCEND and not request.sort_target
+    reverse = request.sort_order == SORT_DESCENDING and not request.sort_target
     limit = None if needs_sorting or request.count_only else positive_or_none(request.limit)
     omits_values = request.keys_only and ETCD_SORT_TARGETS[request.sort_target] != "value"
     response, record_count = ChunkedRange(), 0
-    unsorted: list[WireRecord] = []
+    unsorted_records: list[WireRecord] = []
     start, end = key_range(request)
-    first_reply = total = token = None
+    first_reply = total_count = page_token = None
     while True:
-        page_read = RangeOp(
+        range_op = RangeOp(
             start=start,
             end=end,
             limit=None if limit is None else limit - record_count,
-            token=token,
+            token=page_token,
             revision=positive_or_none(request.revision),
             keys_only=omits_values,
             count_only=request.count_only,
@@ -113,26 +115,28 @@ def _read_all_pages(request: Any, level: str, budget: PageBudget) -> Generator[N
             total=first_reply is None,
             watchable=first_reply is None,
         )
-        reply = yield NodeRequest(page_read, level)
-        page = page_read.read_result(reply[R_RESULT:])
+        reply = yield NodeRequest(range_op, consistency)
+        page = range_op.read_result(reply[R_RESULT:])
         if first_reply is None:
-            first_reply, total = reply, page.total
-        token = page.token
+            first_reply, total_count = reply, page.total
+        page_token = page.token
         record_count += page.key_count
         if needs_sorting:
-            unsorted += page.records
+            unsorted_records += page.records
         else:
             response.add(page.records)
-        if token is None or record_count == limit:
+        if page_token is None or record_count == limit:
             break
-        budget.charge(page.records)
+        page_budget.charge(page.records)
         # Later pages are read at the same revision, which this node has already applied.
-        level = STALE
+        consistency = STALE
     summary = with_header(response.summary, first_reply)
-    summary.more = token is not None
-    summary.count = record_count if token is None else total or (yield from _count_keys(request, page.revision))
+    summary.more = page_token is not None
+    summary.count = (
+        record_count if page_token is None else total_count or (yield from _count_keys(request, page.revision))
+    )
     if needs_sorting:
-        records = _filter_and_sort(request, unsorted)
+        records = _filter_and_sort(request, unsorted_records)
         summary.more = 0 < request.limit < len(records)
         records = records[: positive_or_none(request.limit)]
         if request.keys_only:
@@ -147,19 +151,19 @@ def _filter_and_sort(request: Any, records: list[WireRecord]) -> list[WireRecord
     return sorted(
         (record for record in records if _passes_filters(request, record)),
         key=sort_key if request.sort_target else lambda record: key_bytes(record[KEY]),
-        reverse=request.sort_order == DESCEND,
+        reverse=request.sort_order == SORT_DESCENDING,
     )
 
 
 def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply, int]:
     """The number of keys in a range at a revision that is too far back for the node to count in one step."""
     start, end = key_range(request)
-    count, token = 0, None
+    count, page_token = 0, None
     while True:
-        page_read = RangeOp(start=start, end=end, token=token, revision=revision, count_only=True)
-        page = page_read.read_result((yield NodeRequest(page_read, STALE))[R_RESULT:])
-        count, token = count + page.key_count, page.token
-        if token is None:
+        range_op = RangeOp(start=start, end=end, token=page_token, revision=revision, count_only=True)
+        page = range_op.read_result((yield NodeRequest(range_op, STALE))[R_RESULT:])
+        count, page_token = count + page.key_count, page.token
+        if page_token is None:
             return count
 
 

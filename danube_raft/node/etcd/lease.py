@@ -14,7 +14,7 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
-from danube_raft.node.etcd.service import TIMEOUT_MS, Client, NodeRequest, Procedure
+from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import R_RESULT, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
@@ -32,16 +32,16 @@ from danube_raft.wire.limits import MAX_INTEGER
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
 TTL_MAX_S: Final = 9_000_000_000
-RETRY_S: Final = 0.1
+RETRY_DELAY_S: Final = 0.1
 """Delay before a keep-alive is retried."""
-ELECTION_MS: Final = 1_000
+LEADER_WAIT_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
 _TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
 MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
-RENEWALS_MAX: Final = 100_000
+MAX_PENDING_RENEWALS: Final = 100_000
 """Maximum pending keep-alive requests per call."""
-_HEADER_REQUEST: Final = NodeRequest(StatusOp())
+_HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
 """A request that is sent only for its response header. It needs no permission."""
 
 
@@ -49,9 +49,9 @@ def grant(request: Any) -> Procedure:
     """Serve LeaseGrant."""
     if request.TTL > TTL_MAX_S:
         raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
-    ttl = max(request.TTL, TTL_MIN_S)
-    lease, reply = yield from new_lease(ttl * 1_000, request.ID)
-    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(lease), TTL=ttl), reply)
+    ttl_s = max(request.TTL, TTL_MIN_S)
+    lease, reply = yield from new_lease(ttl_s * 1_000, request.ID)
+    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(lease), TTL=ttl_s), reply)
 
 
 def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, WireReply, tuple[int, WireReply]]:
@@ -73,7 +73,7 @@ def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, Wire
 def revoke(request: Any) -> Procedure:
     """Serve LeaseRevoke."""
     if not request.ID:
-        yield _HEADER_REQUEST
+        yield _HEADER_ONLY_REQUEST
         raise server_error(Status.NOT_FOUND, "requested lease not found")
     reply = yield NodeRequest(LeaseRevokeOp(lease=to_node_lease_id(request.ID)))
     return with_header(messages.LeaseRevokeResponse(), reply)
@@ -83,13 +83,13 @@ def time_to_live(request: Any) -> Procedure:
     """Serve LeaseTimeToLive."""
     response = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=MISSING_LEASE_TTL)
     if not request.ID:
-        return with_header(response, (yield _HEADER_REQUEST))
+        return with_header(response, (yield _HEADER_ONLY_REQUEST))
     try:
         reply = yield NodeRequest(LeaseTimeToLiveOp(lease=to_node_lease_id(request.ID), keys=request.keys))
     except EtcdError as error:
         if error.code != LeaseNotFound.code:
             raise
-        return with_header(response, (yield _HEADER_REQUEST))
+        return with_header(response, (yield _HEADER_ONLY_REQUEST))
     result = LeaseTimeToLiveOp.read_result(reply[R_RESULT:])
     response.grantedTTL, response.TTL = result.ttl_ms // 1_000, result.remaining_ms // 1_000
     response.keys.extend(map(key_bytes, result.keys))
@@ -123,7 +123,7 @@ class KeepAlive:
     """The renewals of one call.
 
     Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
-    node. The call fails only if the node still has no leader after `TIMEOUT_MS`.
+    node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`.
     """
 
     def __init__(self, call: Rpc, client: Client) -> None:
@@ -137,7 +137,7 @@ class KeepAlive:
 
     def on_request(self, request: Any) -> None:
         """Renew a lease. Requests that arrive while its renewal is in flight each get a copy of the same response."""
-        if self._pending_count >= RENEWALS_MAX:
+        if self._pending_count >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
         self._pending_count += 1
@@ -153,22 +153,24 @@ class KeepAlive:
 
     def _renew(self, lease: int, requested_at: float) -> None:
         if not self._call.exchange.is_finished:
-            self._client.run(_try_renewal(lease, requested_at), self._respond, partial(self._fail, lease, requested_at))
+            self._client.run(
+                _try_renewal(lease, requested_at), self._respond, partial(self._on_renewal_error, lease, requested_at)
+            )
 
     def _respond(self, response: Any) -> None:
-        packed = response.SerializeToString()
+        packed_response = response.SerializeToString()
         for _ in range(self._pending_by_lease.pop(response.ID)):
             self._pending_count -= 1
-            self._call.send(packed)
+            self._call.send(packed_response)
         self._finish_if_done()
 
     def _finish_if_done(self) -> None:
         if self._is_half_closed and not self._pending_by_lease:
             self._call.finish()
 
-    def _fail(self, lease: int, requested_at: float, error: EtcdError) -> None:
+    def _on_renewal_error(self, lease: int, requested_at: float, error: EtcdError) -> None:
         if error.code in _TRANSIENT_ERRORS:
-            asyncio.get_running_loop().call_later(RETRY_S, self._renew, lease, requested_at)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, lease, requested_at)
         else:
             self._call.finish(status=error.status, text=error.text)
 
@@ -177,12 +179,15 @@ def _try_renewal(lease: int, requested_at: float) -> Procedure:
     """One attempt at a renewal that the client requested at the time `requested_at`."""
     response = messages.LeaseKeepAliveResponse(ID=lease)
     if not lease:
-        return with_header(response, (yield _HEADER_REQUEST))
+        return with_header(response, (yield _HEADER_ONLY_REQUEST))
     renewal = LeaseKeepAliveOp(leases=(to_node_lease_id(lease),))
     try:
-        reply = yield NodeRequest(renewal, timeout_ms=TIMEOUT_MS - ELECTION_MS)
+        reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_MS)
     except EtcdError as error:
-        if error.code in _TRANSIENT_ERRORS and 1_000 * (monotonic() - requested_at) >= TIMEOUT_MS - ELECTION_MS:
+        if (
+            error.code in _TRANSIENT_ERRORS
+            and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_MS
+        ):
             yield from _require_leader()
         raise
     (ttl_ms,) = renewal.read_result(reply[R_RESULT:]).ttls_ms
@@ -191,11 +196,11 @@ def _try_renewal(lease: int, requested_at: float) -> Procedure:
 
 
 def _require_leader() -> Generator[NodeRequest, WireReply, None]:
-    """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone is inconclusive, because the
-    node may have been paused."""
+    """Raise a final error if the node has no leader for `LEADER_WAIT_MS`. Elapsed time alone is inconclusive, because
+    the node may have been paused."""
     leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
     if not leadership.leader_id:
-        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=ELECTION_MS)
+        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=LEADER_WAIT_MS)
         leadership = poll.read_result((yield NodeRequest(poll))[R_RESULT:])
     if not leadership.leader_id:
         raise server_error(Status.UNAVAILABLE, "no leader")

@@ -31,9 +31,9 @@ from danube_raft.wire.watch_operations import WatchPollOp
 
 DEFAULT_TTL_MS = 60_000
 """The TTL of the lease that is granted when the client supplies none."""
-POLL_MS = 10_000
+POLL_WAIT_MS = 10_000
 """How long one poll waits for a change to the preceding waiter."""
-PUT_ARGUMENTS = len(PutOp.declaration.arguments)
+PUT_ARGUMENT_COUNT = len(PutOp.declaration.arguments)
 """The put steps of locks and elections always carry the arguments of a plain put."""
 
 
@@ -55,17 +55,17 @@ def waiter_key(name: bytes, lease: int) -> bytes:
 def read_waiters(name: bytes) -> Generator[NodeRequest, WireReply, tuple[list[WireRecord], WireReply]]:
     """Return the waiters in queue order, and a reply whose header has the revision at which they were read."""
     waiters: list[WireRecord] = []
-    token = None
-    with PageBudget() as budget:
+    page_token = None
+    with PageBudget() as page_budget:
         while True:
-            page_read = RangeOp(prefix=name + b"/", token=token)
-            reply = yield NodeRequest(page_read, LINEARIZABLE if token is None else STALE)
-            page = page_read.read_result(reply[R_RESULT:])
+            range_op = RangeOp(prefix=name + b"/", token=page_token)
+            reply = yield NodeRequest(range_op, LINEARIZABLE if page_token is None else STALE)
+            page = range_op.read_result(reply[R_RESULT:])
             waiters += page.records
-            token = page.token
-            if token is None:
+            page_token = page.token
+            if page_token is None:
                 return sorted(waiters, key=itemgetter(CREATE_REVISION)), (*reply[:R_REVISION], page.revision)
-            budget.charge(page.records)
+            page_budget.charge(page.records)
 
 
 def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRequest, WireReply, QueueHead]:
@@ -73,20 +73,20 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
     if not lease:
         lease, _ = yield from new_lease(DEFAULT_TTL_MS)
     key = waiter_key(name, lease)
-    put = PutStep(key=key, value=value or b"", lease=to_node_lease_id(lease))
-    enqueue = TxnOp(
+    put_step = PutStep(key=key, value=value or b"", lease=to_node_lease_id(lease))
+    enqueue_txn = TxnOp(
         compare=(short_condition(field="create_revision", key=key, expected=0),),
-        then=(put.to_step(PUT_ARGUMENTS),),
-        else_=(put._replace(keep_value=value is None).to_step(PUT_ARGUMENTS + 1),),
+        then=(put_step.to_step(PUT_ARGUMENT_COUNT),),
+        else_=(put_step._replace(keep_value=value is None).to_step(PUT_ARGUMENT_COUNT + 1),),
     )
-    result = enqueue.read_result((yield NodeRequest(enqueue))[R_RESULT:])
-    (put_result,) = map(put.read_result, result.step_results or ())
+    result = enqueue_txn.read_result((yield NodeRequest(enqueue_txn))[R_RESULT:])
+    (put_result,) = map(put_step.read_result, result.step_results or ())
     try:
         record, reply = yield from _await_queue_head(name, key)
     except EtcdError:
         if result.succeeded:
-            is_unchanged = short_condition(field="mod_revision", key=key, expected=put_result.mod_revision)
-            yield NodeRequest(TxnOp(compare=(is_unchanged,), then=(DeleteOp(key=key).to_step(0),)))
+            unchanged_condition = short_condition(field="mod_revision", key=key, expected=put_result.mod_revision)
+            yield NodeRequest(TxnOp(compare=(unchanged_condition,), then=(DeleteOp(key=key).to_step(0),)))
         raise
     return QueueHead(key, lease, record[CREATE_REVISION], reply)
 
@@ -112,13 +112,13 @@ def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireRep
 
 
 def await_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
-    """Wait for at most `POLL_MS` until a key with this prefix may have changed after this revision.
+    """Wait for at most `POLL_WAIT_MS` until a key with this prefix may have changed after this revision.
 
     Returns the reply with the events, or None if they have been compacted.
     """
-    poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=POLL_MS)
+    poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=POLL_WAIT_MS)
     try:
-        return (yield NodeRequest(poll, timeout_ms=2 * POLL_MS))
+        return (yield NodeRequest(poll, timeout_ms=2 * POLL_WAIT_MS))
     except EtcdError as error:
         if error.code != Compacted.code:
             raise
@@ -135,11 +135,11 @@ def _is_same_waiter(record: WireRecord | None, predecessor: WireRecord) -> bool:
 
 def lock(request: Any) -> Procedure:
     """Serve Lock."""
-    head = yield from join_queue(request.name, request.lease, None)
-    return with_header(messages.LockResponse(key=head.key), head.reply)
+    queue_head = yield from join_queue(request.name, request.lease, None)
+    return with_header(messages.LockResponse(key=queue_head.key), queue_head.reply)
 
 
 def unlock(request: Any) -> Procedure:
     """Serve Unlock."""
-    deleted = yield from kv.delete(messages.DeleteRangeRequest(key=request.key))
-    return messages.UnlockResponse(header=deleted.header)
+    delete_response = yield from kv.delete(messages.DeleteRangeRequest(key=request.key))
+    return messages.UnlockResponse(header=delete_response.header)

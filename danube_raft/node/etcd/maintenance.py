@@ -20,12 +20,12 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, 
 
 ETCD_VERSION: Final = "3.6.0"
 """The etcd version whose API this port implements. Clients use it for feature detection."""
-ALARMS: Final = {1: "nospace", 2: "corrupt"}
+ALARM_NAMES: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
-_ALARM_TYPES: Final = {kind: number for number, kind in ALARMS.items()}
-GET, ACTIVATE, DEACTIVATE = range(3)
+_ALARM_TYPES: Final = {kind: number for number, kind in ALARM_NAMES.items()}
+ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
 MIN_DB_BYTES: Final = 4_096
-EMPTY_HASH: Final = 1
+EMPTY_STORE_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
@@ -46,14 +46,14 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve Status."""
     reply = yield from _full_status()
     node_status = parse_status(reply)
-    size = max(node_status.get("state_bytes", 0), MIN_DB_BYTES)
+    db_bytes = max(node_status.get("state_bytes", 0), MIN_DB_BYTES)
     response = messages.StatusResponse(
         version=ETCD_VERSION,
         storageVersion=ETCD_VERSION,
         raftTerm=reply[R_TERM],
         leader=node_status["leader_id"],
-        dbSize=size,
-        dbSizeInUse=size,
+        dbSize=db_bytes,
+        dbSizeInUse=db_bytes,
         dbSizeQuota=MAX_STATE_BYTES,
         raftIndex=node_status["commit_index"],
         raftAppliedIndex=node_status["applied_index"],
@@ -83,19 +83,21 @@ def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
 
 def alarm(request: Any) -> Procedure:
     """Serve Alarm: list, activate or disarm. The alarm of a full store clears only when space is freed."""
-    if request.action not in (GET, ACTIVATE, DEACTIVATE) or (request.alarm and request.alarm not in ALARMS):
+    if request.action not in (ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE) or (
+        request.alarm and request.alarm not in ALARM_NAMES
+    ):
         raise server_error(Status.INVALID_ARGUMENT, "unknown alarm action or type")
     response = messages.AlarmResponse()
-    if request.action != GET and request.alarm:
-        is_active = request.action == ACTIVATE
-        reply = yield NodeRequest(AlarmOp(member=request.memberID, kind=ALARMS[request.alarm], active=is_active))
+    if request.action != ALARM_GET and request.alarm:
+        is_active = request.action == ALARM_ACTIVATE
+        reply = yield NodeRequest(AlarmOp(member=request.memberID, kind=ALARM_NAMES[request.alarm], active=is_active))
         if is_active or AlarmOp.read_result(reply[R_RESULT:]).changed:
             response.alarms.add(memberID=request.memberID, alarm=request.alarm)
         return with_header(response, reply)
-    if request.action != GET:
+    if request.action != ALARM_GET:
         yield from _require_root()
     reply = yield from _full_status()
-    if request.action == GET:
+    if request.action == ALARM_GET:
         for member, kind in active_alarms(reply):
             if request.alarm in (0, _ALARM_TYPES[kind]):
                 response.alarms.add(memberID=member, alarm=_ALARM_TYPES[kind])
@@ -117,13 +119,13 @@ def hash_all(request: Any) -> Procedure:  # noqa: ARG001
 def hash_kv(request: Any) -> Procedure:
     """Serve HashKV: a hash of all keys at a revision, the same on each member."""
     yield from _require_root()
-    checksum, token, revision = EMPTY_HASH, None, positive_or_none(request.revision)
+    checksum, page_token, revision = EMPTY_STORE_HASH, None, positive_or_none(request.revision)
     while True:
-        reply = yield NodeRequest(RangeOp(token=token, revision=revision), None if token is None else STALE)
+        reply = yield NodeRequest(RangeOp(token=page_token, revision=revision), None if page_token is None else STALE)
         page = RangeOp.read_result(reply[R_RESULT:])
-        checksum, token, revision = _update_checksum(page.records, checksum), page.token, page.revision
+        checksum, page_token, revision = _update_checksum(page.records, checksum), page.token, page.revision
         del reply, page
-        if token is None:
+        if page_token is None:
             break
     status_reply = yield NodeRequest(StatusOp())
     response = messages.HashKVResponse(hash=checksum, hash_revision=revision)

@@ -32,7 +32,7 @@ class Method(NamedTuple):
             raise ValueError(str(error)) from None
 
 
-def _load() -> tuple[dict[str, Any], dict[str, Method]]:
+def _load_descriptors() -> tuple[dict[str, Any], dict[str, Method]]:
     """Return the message classes by unqualified name, and the methods by path."""
     data = (resources.files("danube_raft.node.etcd.proto") / "descriptors.binpb").read_bytes()
     pool = descriptor_pool.DescriptorPool()
@@ -54,8 +54,8 @@ def _load() -> tuple[dict[str, Any], dict[str, Method]]:
     return classes, methods
 
 
-_classes, _methods = _load()
-globals().update(_classes)
+_message_classes, _methods = _load_descriptors()
+globals().update(_message_classes)
 METHODS: Final = _methods
 """Every method by its gRPC path, such as `/etcdserverpb.KV/Put`."""
 

@@ -21,7 +21,7 @@ from danube_raft.wire.user_operations import WhoamiOp
 FetchMetrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
 """Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
 
-_PROMETHEUS: Final = {"content-type": "text/plain; version=0.0.4; charset=utf-8"}
+_PROMETHEUS_HEADERS: Final = {"content-type": "text/plain; version=0.0.4; charset=utf-8"}
 _UNAUTHENTICATED_BODY: Final = (
     b"authentication required: send a valid token in the Authorization header, or scrape health_listen\n"
 )
@@ -30,14 +30,14 @@ _PERMISSION_DENIED_BODY: Final = (
 )
 
 
-def serve_metrics(exchange: Exchange, client: Client, metrics: FetchMetrics) -> None:
+def serve_metrics(exchange: Exchange, client: Client, fetch_metrics: FetchMetrics) -> None:
     """Serve `/metrics`."""
 
     def send(text: bytes | None) -> None:
         if text is None:
             respond(exchange, 503, b"the node's metrics are unavailable; retry shortly\n", TEXT_HEADERS)
         else:
-            respond(exchange, 200, text, _PROMETHEUS)
+            respond(exchange, 200, text, _PROMETHEUS_HEADERS)
 
     def on_error(error: EtcdError) -> None:
         if error.status == Status.PERMISSION_DENIED:
@@ -52,7 +52,7 @@ def serve_metrics(exchange: Exchange, client: Client, metrics: FetchMetrics) -> 
     if not require_get_or_head(exchange):
         return
     exchange.is_working = True
-    client.run(_check_authentication(), lambda _: metrics(send), on_error)
+    client.run(_check_authentication(), lambda _: fetch_metrics(send), on_error)
 
 
 def _check_authentication() -> Procedure:

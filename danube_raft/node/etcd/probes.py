@@ -58,12 +58,12 @@ def _linearizable_read(has_leader: bool) -> Check:
     return ""
 
 
-def _data_corruption(has_leader: bool) -> Check:  # noqa: ARG001
+def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
     alarms = active_alarms((yield NodeRequest(StatusOp())))
     return "alarm activated: CORRUPT" if any(kind == "corrupt" for _, kind in alarms) else ""
 
 
-def _non_learner(has_leader: bool) -> Check:  # noqa: ARG001
+def _check_not_learner(has_leader: bool) -> Check:  # noqa: ARG001
     return "not supported for learner" if is_learner((yield NodeRequest(StatusOp()))) else ""
 
 
@@ -71,10 +71,10 @@ Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
 _CHECK_GROUPS: Final[Mapping[str, Checks]] = {
     "/livez": {"serializable_read": _liveness_read},
     "/readyz": {
-        "data_corruption": _data_corruption,
+        "data_corruption": _check_no_corruption_alarm,
         "serializable_read": _serializable_read,
         "linearizable_read": _linearizable_read,
-        "non_learner": _non_learner,
+        "non_learner": _check_not_learner,
     },
 }
 _SINGLE_CHECKS: Final = {

@@ -33,8 +33,8 @@ from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import EtcdStatus, NodeStatus
 
-RETRY_S = 0.1
-AUTH_POLL_S = 0.5
+RETRY_DELAY_S = 0.1
+AUTH_POLL_INTERVAL_S = 0.5
 """How often a port with a client CA checks whether authentication is enabled."""
 GC_THRESHOLD = 50_000
 """Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
@@ -44,100 +44,100 @@ SHUTDOWN_GRACE_S = 0.5
 
 def serve(boot: Boot) -> int:
     """Serve etcd clients until the node stops. Returns the exit code."""
-    context = open_context(io_threads=1)
-    address = ipc_address(boot.sockets, boot.identity.boot_epoch)
-    edge = LocalEdge(context, address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
+    zmq_context = open_context(io_threads=1)
+    address_between = ipc_address(boot.sockets, boot.identity.boot_epoch)
+    supervisor_edge = LocalEdge(zmq_context, address_between(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     try:
-        asyncio.run(_run(boot, edge))
+        asyncio.run(_run(boot, supervisor_edge))
     except DanubeRaftError as error:
-        edge.send([FailureReport(error.code, error.message)])
+        supervisor_edge.send([FailureReport(error.code, error.message)])
         return 1
     finally:
-        edge.close()
-        close_context(context)
+        supervisor_edge.close()
+        close_context(zmq_context)
     return 0
 
 
-async def _run(boot: Boot, edge: LocalEdge) -> None:
-    await _EtcdProcess(boot, edge).run()
+async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
+    await _EtcdProcess(boot, supervisor_edge).run()
 
 
 class _EtcdProcess:
     """Owns the port, the link to the node, and the background tasks."""
 
-    def __init__(self, boot: Boot, edge: LocalEdge) -> None:
+    def __init__(self, boot: Boot, supervisor_edge: LocalEdge) -> None:
         self._boot = boot
         self._config = boot.config
-        self._edge = edge
+        self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(boot.config)
-        self._link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
-        self._router = EtcdRouter(self._link, boot.keys is not None, metrics=MetricsFetcher(edge).fetch)
+        self._node_link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
+        self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         self._port = GrpcPort(self._router.serve, connections_max, certificate_user)
-        self._stopped = asyncio.Event()
+        self._stop_event = asyncio.Event()
         self._report_count = 0
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_reader(sys.stdin.fileno(), self._stopped.set)
-        report_task = loop.create_task(self._report())
-        reload_task = loop.create_task(self._reload())
-        auth_task = loop.create_task(self._follow_authentication())
+        loop.add_reader(sys.stdin.fileno(), self._stop_event.set)
+        report_task = loop.create_task(self._report_to_supervisor())
+        reload_task = loop.create_task(self._reload_certificates())
+        auth_task = loop.create_task(self._poll_auth_enabled())
         try:
-            if await self._wait_for_level():
+            if await self._wait_for_feature_level():
                 await self._listen()
-                self._edge.send([Ready(ETCD, os.getpid())])
-                LeaderPoll(self._link, self._router.leader_changed).check()
-                await self._stopped.wait()
+                self._supervisor_edge.send([Ready(ETCD, os.getpid())])
+                LeaderPoll(self._node_link, self._router.leader_changed).query_leader()
+                await self._stop_event.wait()
                 await self._port.drain(SHUTDOWN_GRACE_S)
         finally:
             report_task.cancel()
             reload_task.cancel()
             auth_task.cancel()
             loop.remove_reader(sys.stdin.fileno())
-            self._link.close()
+            self._node_link.close()
 
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._port.listen(bind_socket(config.etcd_listen), self._certificates.for_connection)
+            await self._port.listen(bind_socket(config.etcd_listen), self._certificates.context_for_connection)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
             ) from None
 
-    async def _wait_for_level(self) -> bool:
+    async def _wait_for_feature_level(self) -> bool:
         """Wait until the cluster reaches the required feature level. Returns False if the node stops first."""
-        while not self._stopped.is_set():
-            if (await self._status()).get("feature_level", 1) >= ETCD_LEVEL:
+        while not self._stop_event.is_set():
+            if (await self._query_node_status()).get("feature_level", 1) >= ETCD_LEVEL:
                 return True
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopped.wait(), RETRY_S)
+                await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)
         return False
 
-    async def _status(self) -> NodeStatus:
+    async def _query_node_status(self) -> NodeStatus:
         """The node's status; empty if the node does not respond."""
         replies: asyncio.Queue[WireReply] = asyncio.Queue(1)
-        self._link.request(b"", StatusOp.declaration.name, StatusOp(), replies.put_nowait)
+        self._node_link.request(b"", StatusOp.declaration.name, StatusOp(), replies.put_nowait)
         reply = await replies.get()
         return {} if reply[R_STATUS] else parse_status(reply)
 
-    async def _follow_authentication(self) -> None:
+    async def _poll_auth_enabled(self) -> None:
         """With a cluster key and authentication enabled, a password may replace the client certificate."""
         while self._boot.keys is not None and self._config.etcd_client_ca_file:
-            if status := await self._status():
-                self._certificates.are_optional = status["auth_enabled"]
-            await asyncio.sleep(AUTH_POLL_S)
+            if status := await self._query_node_status():
+                self._certificates.is_client_certificate_optional = status["auth_enabled"]
+            await asyncio.sleep(AUTH_POLL_INTERVAL_S)
 
-    async def _reload(self) -> None:
+    async def _reload_certificates(self) -> None:
         """Reload changed certificate files, in a thread because their file system may be slow."""
         while self._certificates.context is not None:
             await asyncio.sleep(self._config.progress_ms / 1_000)
             await asyncio.to_thread(self._certificates.refresh)
 
-    async def _report(self) -> None:
+    async def _report_to_supervisor(self) -> None:
         """Periodically report liveness and statistics to the supervisor."""
         while True:
             self._report_count += 1
@@ -145,7 +145,7 @@ class _EtcdProcess:
                 "etcd_connections": len(self._port.connections),
                 **self._certificates.report,
             }
-            self._edge.send([ProgressReport(self._report_count), StatusReport(status)])
+            self._supervisor_edge.send([ProgressReport(self._report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)
 
 

@@ -29,9 +29,9 @@ def serve(call: Rpc, client: Client) -> None:
 def _check_request(request: Any) -> None:
     """Raise EtcdError if the request is invalid, or has an option that etcd does not stream."""
     check_key(request.key)
-    kv.check_order(request)
-    order, target = request.sort_order, request.sort_target
-    if order == kv.DESCEND or (order and target):
+    kv.check_sort_options(request)
+    sort_order, sort_target = request.sort_order, request.sort_target
+    if sort_order == kv.SORT_DESCENDING or (sort_order and sort_target):
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if (
         request.min_mod_revision or request.max_mod_revision
@@ -53,14 +53,14 @@ class RangeStream:
         self._call = call
         self._client = client
         self._request = request
-        self._summary: Any = None
+        self._summary_response: Any = None
         """A RangeResponse with the header and the count of the whole range."""
         self._page_token: bytes | None = None
         """Where the next page starts."""
-        self._sent_records = 0
+        self._sent_record_count = 0
         """Records in the responses so far."""
         self._execution: Execution | None = None
-        self._is_waiting = False
+        self._is_waiting_for_send = False
         """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
 
     def start(self) -> None:
@@ -68,7 +68,7 @@ class RangeStream:
         call, exchange = self._call, self._call.exchange
         call.on_message = call.on_end = ignore
         exchange.is_working = True
-        exchange.on_sent, exchange.on_close = self._continue, self._on_close
+        exchange.on_sent, exchange.on_close = self._on_page_sent, self._on_close
         self._execution = self._client.run(self._read_first_page(), self._send, self._fail)
 
     def _read_first_page(self) -> Procedure:
@@ -77,37 +77,37 @@ class RangeStream:
         if request.count_only or request.sort_target or not request.range_end:
             return messages.RangeStreamResponse(range_response=(yield from _read_range_message(request)))
         # A Range for one key checks the request, meets its consistency level, and counts the keys.
-        probe = messages.RangeRequest()
-        probe.CopyFrom(request)
-        probe.limit, probe.keys_only = 1, True
-        self._summary = yield from _read_range_message(probe)
+        count_request = messages.RangeRequest()
+        count_request.CopyFrom(request)
+        count_request.limit, count_request.keys_only = 1, True
+        self._summary_response = yield from _read_range_message(count_request)
         if request.revision <= 0:
-            request.revision = self._summary.header.revision
+            request.revision = self._summary_response.header.revision
         return (yield from self._read_page())
 
     def _read_page(self) -> Procedure:
-        request, summary = self._request, self._summary
+        request, summary = self._request, self._summary_response
         total_records = min(request.limit, summary.count) if request.limit > 0 else summary.count
         response = messages.RangeStreamResponse()
         range_response = response.range_response
         if total_records:
             start, end = key_range(request)
-            page_read = RangeOp(
+            range_op = RangeOp(
                 start=start,
                 end=end,
-                limit=total_records - self._sent_records,
+                limit=total_records - self._sent_record_count,
                 token=self._page_token,
                 revision=request.revision,
                 keys_only=request.keys_only,
             )
-            page = page_read.read_result((yield NodeRequest(page_read, STALE))[R_RESULT:])
+            page = range_op.read_result((yield NodeRequest(range_op, STALE))[R_RESULT:])
             self._page_token = page.token
-            self._sent_records += len(page.records)
+            self._sent_record_count += len(page.records)
             for record in page.records:
                 fill_key_value(range_response.kvs.add(), record)
-        if self._page_token is None or self._sent_records == total_records:
+        if self._page_token is None or self._sent_record_count == total_records:
             range_response.header.CopyFrom(summary.header)
-            range_response.count, range_response.more = summary.count, self._sent_records < summary.count
+            range_response.count, range_response.more = summary.count, self._sent_record_count < summary.count
         return response
 
     def _send(self, response: Any) -> None:
@@ -115,12 +115,12 @@ class RangeStream:
         if response.range_response.HasField("header") or self._call.exchange.is_finished:
             self._call.finish(response.SerializeToString())
         else:
-            self._is_waiting = True
+            self._is_waiting_for_send = True
             self._call.send(response.SerializeToString())
 
-    def _continue(self) -> None:
-        if self._is_waiting:
-            self._is_waiting = False
+    def _on_page_sent(self) -> None:
+        if self._is_waiting_for_send:
+            self._is_waiting_for_send = False
             self._execution = self._client.run(self._read_page(), self._send, self._fail)
 
     def _fail(self, error: EtcdError) -> None:
@@ -129,7 +129,7 @@ class RangeStream:
 
     def _on_close(self) -> None:
         """Handle the closing of the call, which counts against its connection's limit until `finish`."""
-        if self._is_waiting:
+        if self._is_waiting_for_send:
             self._call.finish()
         elif self._execution is not None:
             self._execution.cancel()

@@ -28,11 +28,11 @@ from danube_raft.wire.client import (
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, WireRecord
 
-M = TypeVar("M")
+MessageT = TypeVar("MessageT")
 CHUNK_BYTES: Final = 32 << 10
 """The values in one chunk. Buffers of this size are reused by the allocator."""
-_HEADER_ONLY: Final = messages.PutResponse()
-_HEADER: Final = _HEADER_ONLY.header
+_HEADER_ONLY_RESPONSE: Final = messages.PutResponse()
+_SHARED_HEADER: Final = _HEADER_ONLY_RESPONSE.header
 
 
 class EtcdError(Exception):
@@ -63,7 +63,7 @@ def plaintext_error() -> EtcdError:
 
 DENIAL_CODES: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
 """The errors that a lagging node may return by mistake. The request was not applied."""
-FINAL_STATUSES: Final = frozenset(
+NON_RETRYABLE_STATUSES: Final = frozenset(
     (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION)
 )
 """The errors after which the port does not retry for a stream."""
@@ -123,24 +123,24 @@ def translate_error(reply: WireReply) -> EtcdError:
     """Translate an error reply from the node into the error for an etcd client."""
     code, error = reply[R_STATUS], read_error(reply)
     message, details = error.message, error.details
-    translation = _ERRORS_BY_CODE.get(code)
+    status_and_text = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        translation = (
+        status_and_text = (
             (Status.FAILED_PRECONDITION, message)
             if details == accounts.MEMBER_EXPOSED
             else _INVALID_ARGUMENT_ERRORS.get(details)
         )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
-        translation = LOGIN_ERRORS.get(details, translation)
+        status_and_text = LOGIN_ERRORS.get(details, status_and_text)
     elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
-        translation = Status.FAILED_PRECONDITION, message
+        status_and_text = Status.FAILED_PRECONDITION, message
     elif code == errors.Rejected.code and details == ALARM:
-        translation = Status.DATA_LOSS, "corrupt cluster"
-    status, text = translation or (Status.INVALID_ARGUMENT, str(message))
+        status_and_text = Status.DATA_LOSS, "corrupt cluster"
+    status, text = status_and_text or (Status.INVALID_ARGUMENT, str(message))
     return EtcdError(status, f"etcdserver: {text}", code, details)
 
 
-def with_header(response: M, reply: WireReply) -> M:
+def with_header(response: MessageT, reply: WireReply) -> MessageT:
     """Fill the response header from a node reply, and return the response."""
     header: Any = response.header  # type: ignore[attr-defined]
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
@@ -150,9 +150,9 @@ def with_header(response: M, reply: WireReply) -> M:
 
 def header_only_response(reply: WireReply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
-    _HEADER.cluster_id, _HEADER.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
-    _HEADER.raft_term, _HEADER.revision = reply[R_TERM], reply[R_REVISION]
-    return _HEADER_ONLY
+    _SHARED_HEADER.cluster_id, _SHARED_HEADER.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
+    _SHARED_HEADER.raft_term, _SHARED_HEADER.revision = reply[R_TERM], reply[R_REVISION]
+    return _HEADER_ONLY_RESPONSE
 
 
 def fill_key_value(key_value: Any, record: WireRecord) -> None:
@@ -180,15 +180,15 @@ class ChunkedRange:
 
     def add(self, records: Iterable[WireRecord]) -> None:
         """Append records to the response."""
-        chunk, size = messages.RangeResponse(), 0
-        add = chunk.kvs.add
+        chunk, chunk_bytes = messages.RangeResponse(), 0
+        add_key_value = chunk.kvs.add
         for record in records:
-            fill_key_value(add(), record)
-            size += len(record[VALUE] or b"")
-            if size >= CHUNK_BYTES:
+            fill_key_value(add_key_value(), record)
+            chunk_bytes += len(record[VALUE] or b"")
+            if chunk_bytes >= CHUNK_BYTES:
                 self._chunks.append(chunk.SerializeToString())
-                chunk, size = messages.RangeResponse(), 0
-                add = chunk.kvs.add
+                chunk, chunk_bytes = messages.RangeResponse(), 0
+                add_key_value = chunk.kvs.add
         self._chunks.append(chunk.SerializeToString())
 
     def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
@@ -198,10 +198,10 @@ class ChunkedRange:
 
 def to_range_end(range_end: bytes) -> bytes | None:
     """The end of a range; None: no bound."""
-    return None if range_end == b"\0" else truncate_bound(range_end)
+    return None if range_end == b"\0" else truncate_range_bound(range_end)
 
 
-def truncate_bound(key: bytes) -> bytes:
+def truncate_range_bound(key: bytes) -> bytes:
     """A range bound that the node accepts and that selects the same keys.
 
     No stored key is longer than `MAX_KEY_BYTES`.
@@ -211,7 +211,7 @@ def truncate_bound(key: bytes) -> bytes:
 
 def key_range(request: Any) -> tuple[bytes, bytes | None]:
     """The start and the end of the range that a request's `key` and `range_end` select."""
-    return truncate_bound(request.key), to_range_end(request.range_end or request.key + b"\0")
+    return truncate_range_bound(request.key), to_range_end(request.range_end or request.key + b"\0")
 
 
 def is_one_key(request: Any) -> bool:
@@ -219,7 +219,7 @@ def is_one_key(request: Any) -> bool:
     return not request.range_end and len(request.key) <= MAX_KEY_BYTES
 
 
-def clamp(number: int) -> int:
+def clamp_to_node_integer(number: int) -> int:
     """The nearest number that the node accepts. No revision, version or count is outside of that interval."""
     return min(max(number, 0), MAX_INTEGER)
 

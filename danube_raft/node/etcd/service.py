@@ -8,8 +8,8 @@ response for its client.
         return with_header(messages.CompactionResponse(), reply)
 
 A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
-node has caught up (`BARRIER`) and retries the request once. This is safe because a denied request was not applied: a
-delete that is denied halfway fails as Uncertain instead.
+node has caught up (`READ_BARRIER`) and retries the request once. This is safe because a denied request was not applied:
+a delete that is denied halfway fails as Uncertain instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from danube_raft.wire.status import NodeStatus
 from danube_raft.wire.user_operations import WhoamiOp
 from danube_raft.wire.watch_operations import WatchPollOp
 
-TIMEOUT_MS = 7_000
+NODE_REQUEST_TIMEOUT_MS = 7_000
 """The longest wait for one request to the node, as in etcd.
 
 After it the call fails with UNAVAILABLE, so that its client tries another node.
@@ -43,9 +43,9 @@ After it the call fails with UNAVAILABLE, so that its client tries another node.
 UNTIL_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 
-_WAIT_OPERATION = WatchPollOp.declaration.name
+_WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
-_PAGE_OPERATION = RangeOp.declaration.name
+_RANGE_OP_NAME = RangeOp.declaration.name
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -56,14 +56,14 @@ class NodeRequest(NamedTuple):
     operation: Operation[Any]
     consistency: str | None = None
     timeout_ms: int | None = None
-    """None: until the client's deadline, but no longer than `TIMEOUT_MS`."""
+    """None: until the client's deadline, but no longer than `NODE_REQUEST_TIMEOUT_MS`."""
     user: bytes | None = None
     """The user on whose behalf the node serves the request. None means the client."""
 
 
 NODE_USER = pack_caller(SUPERUSER)
 """The user for the port's own requests. It has unrestricted access."""
-BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=NODE_USER)
+READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=NODE_USER)
 """After its response, the node has applied every change that was acknowledged before."""
 
 Procedure: TypeAlias = Generator[NodeRequest, WireReply, Any]
@@ -114,7 +114,7 @@ class Client(NamedTuple):
         on_error: Callable[[EtcdError], None],
     ) -> Execution:
         """Run a procedure to completion. `on_result` receives its result, and `on_error` its error."""
-        execution = Execution(self, procedure, on_result, on_error, TIMEOUT_MS)
+        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS)
         execution.step(None)
         return execution
 
@@ -125,9 +125,9 @@ class Execution:
     __slots__ = (
         "_client",
         "_is_cancelled",
+        "_last_op_name",
         "_on_error",
         "_on_result",
-        "_op",
         "_procedure",
         "_request_id",
         "_retryable_request",
@@ -149,7 +149,7 @@ class Execution:
         self._timeout_ms = timeout_ms
         self._is_cancelled = False
         """Whether the client has cancelled or disconnected."""
-        self._op, self._request_id = "", 0
+        self._last_op_name, self._request_id = "", 0
         """The operation name and the ID of the last request."""
         self._retryable_request: NodeRequest | None = None
         """The last request, while it is still eligible for one retry after a denial."""
@@ -160,17 +160,17 @@ class Execution:
         The procedure runs to completion, but its waits and page reads fail immediately.
         """
         self._is_cancelled = True
-        if self._op == _WAIT_OPERATION:
+        if self._last_op_name == _WATCH_POLL_OP_NAME:
             self._client.link.abandon(self._request_id)
 
     def step(self, reply: WireReply | None) -> None:
         """Resume the procedure with a reply, or start it if `reply` is None."""
-        if self._is_cancelled and self._op == _PAGE_OPERATION:
+        if self._is_cancelled and self._last_op_name == _RANGE_OP_NAME:
             # Drop the page. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = LOST_REPLY
         last_request, self._retryable_request = self._retryable_request, None
         if reply is not None and reply[R_STATUS] in DENIAL_CODES and last_request is not None:
-            self._send(BARRIER, partial(self._resend, last_request))
+            self._send(READ_BARRIER, partial(self._resend_after_barrier, last_request))
             return
         try:
             if reply is None:
@@ -180,10 +180,10 @@ class Execution:
             else:
                 node_request = self._procedure.send(reply)
         except StopIteration as stop:
-            self._op = ""
+            self._last_op_name = ""
             self._on_result(stop.value)
         except EtcdError as error:
-            self._op = ""
+            self._last_op_name = ""
             self._on_error(error.with_traceback(None))
         except Exception:
             log.exception("internal error while serving an etcd request")
@@ -192,23 +192,23 @@ class Execution:
             self._retryable_request = node_request
             self._send(node_request, self.step)
 
-    def _resend(self, node_request: NodeRequest, barrier: WireReply) -> None:
-        if barrier[R_STATUS]:
-            self.step(barrier)
+    def _resend_after_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
+        if barrier_reply[R_STATUS]:
+            self.step(barrier_reply)
         else:
             self._send(node_request, self.step)
 
     def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
         operation, consistency, timeout_ms, user = node_request
-        op = operation.declaration.name
+        op_name = operation.declaration.name
         if timeout_ms is None:
-            timeout_ms = min(self._timeout_ms, TIMEOUT_MS)
+            timeout_ms = min(self._timeout_ms, NODE_REQUEST_TIMEOUT_MS)
         elif timeout_ms == UNTIL_DEADLINE:
             timeout_ms = self._timeout_ms
         link = self._client.link
-        request_id = link.request(user or self._client.user, op, operation, on_reply, consistency, timeout_ms)
-        self._op, self._request_id = op, request_id
-        if self._is_cancelled and op in (_WAIT_OPERATION, _PAGE_OPERATION):
+        request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
+        self._last_op_name, self._request_id = op_name, request_id
+        if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, _RANGE_OP_NAME):
             link.abandon(request_id)
 
 
@@ -224,7 +224,7 @@ def _is_admin() -> Generator[NodeRequest, WireReply, bool]:
 def require_admin() -> Generator[NodeRequest, WireReply, None]:
     """Raise EtcdError unless the client is an admin or has the role root."""
     if not (yield from _is_admin()):
-        yield BARRIER
+        yield READ_BARRIER
         if not (yield from _is_admin()):
             raise server_error(Status.PERMISSION_DENIED, "permission denied")
 
@@ -267,7 +267,7 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
         call.exchange.is_working = True
         task = asyncio.ensure_future(service(request, client))
         task.add_done_callback(finish)
-        call.exchange.on_close = partial(_cancel, task)
+        call.exchange.on_close = partial(_cancel_task, task)
 
     def finish(task: asyncio.Future[Any]) -> None:
         if task.cancelled():
@@ -284,5 +284,5 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
     call.on_end = partial(call.finish, None, Status.INTERNAL, "grpc: the call has no message")
 
 
-def _cancel(task: asyncio.Future[Any]) -> None:
+def _cancel_task(task: asyncio.Future[Any]) -> None:
     task.cancel()

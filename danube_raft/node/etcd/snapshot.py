@@ -18,25 +18,25 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from danube_raft.etcd_file.bolt_pages import HASH_BYTES
+from danube_raft.etcd_file.bolt_pages import SHA256_BYTES
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import server_error
-from danube_raft.node.etcd.service import BARRIER, Client, NodeRequest, serve_coroutine
+from danube_raft.node.etcd.service import READ_BARRIER, Client, NodeRequest, serve_coroutine
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import R_RESULT
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
 from danube_raft.wire.codec import read_as
 
-CALLS_MAX: Final = 8
+MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
-BLOB_BYTES: Final = 32 << 10
+RESPONSE_CHUNK_BYTES: Final = 32 << 10
 """As in etcd."""
-POLL_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 SNAPSHOT_TIMEOUT_S: Final = 600
 """How long the node may need for its snapshot."""
-STALLED_S: Final = 60
+STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a response unread."""
 
 log = logging.getLogger("danube_raft.etcd")
@@ -51,19 +51,21 @@ class SnapshotCalls:
 
     def serve(self, call: Rpc, client: Client) -> None:
         """Serve Snapshot."""
-        serve_coroutine(partial(self._stream, call), call, client)
+        serve_coroutine(partial(self._stream_snapshot, call), call, client)
 
-    async def _stream(self, call: Rpc, _request: Any, client: Client) -> Any:
+    async def _stream_snapshot(self, call: Rpc, _request: Any, client: Client) -> Any:
         """Send the database, and return the last response. As in etcd, that response has only the SHA-256."""
         # The permission is checked first, so that no other user can occupy the queue.
-        await client.request(BARRIER)
+        await client.request(READ_BARRIER)
         index = (await _request_snapshot(client, 0)).requested_index
-        if self._call_count >= CALLS_MAX:
+        if self._call_count >= MAX_SNAPSHOT_CALLS:
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
         self._call_count += 1
         try:
             async with self._conversion_lock:
-                return messages.SnapshotResponse(blob=await _convert(await _await_snapshot_file(client, index), call))
+                return messages.SnapshotResponse(
+                    blob=await _convert_and_send(await _await_snapshot_file(client, index), call)
+                )
         finally:
             self._call_count -= 1
 
@@ -84,21 +86,21 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
                     snapshot = read_as(SnapshotRow, row)
                     name = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {SNAPSHOT_TIMEOUT_S} s waiting for a snapshot; see the node's log"
     )
 
 
-async def _convert(file: Path, call: Rpc) -> bytes:
+async def _convert_and_send(file: Path, call: Rpc) -> bytes:
     """Send the converted database, and return its SHA-256."""
     command = sys.executable, "-P", "-m", "danube_raft.node.conversion", str(file), str(os.getpid())
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe)
     assert child.stdout is not None
     try:
-        await _relay(child.stdout, call)
-        return await child.stdout.readexactly(HASH_BYTES)
+        await _relay_to_client(child.stdout, call)
+        return await child.stdout.readexactly(SHA256_BYTES)
     except asyncio.IncompleteReadError:
         _, stderr = await child.communicate()
         reason = stderr.decode(errors="replace").strip() or f"exit code {child.returncode}"
@@ -111,17 +113,19 @@ async def _convert(file: Path, call: Rpc) -> bytes:
         await child.communicate()
 
 
-async def _relay(output: asyncio.StreamReader, call: Rpc) -> None:
-    sent = asyncio.Event()
-    call.exchange.on_sent = sent.set
-    remaining = int.from_bytes(await output.readexactly(8))
-    while remaining:
-        blob = await output.readexactly(min(remaining, BLOB_BYTES))
-        remaining -= len(blob)
-        sent.clear()
-        call.send(messages.SnapshotResponse(remaining_bytes=remaining, blob=blob).SerializeToString())
+async def _relay_to_client(converter_output: asyncio.StreamReader, call: Rpc) -> None:
+    sent_event = asyncio.Event()
+    call.exchange.on_sent = sent_event.set
+    remaining_bytes = int.from_bytes(await converter_output.readexactly(8))
+    while remaining_bytes:
+        blob = await converter_output.readexactly(min(remaining_bytes, RESPONSE_CHUNK_BYTES))
+        remaining_bytes -= len(blob)
+        sent_event.clear()
+        call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())
         try:
-            async with asyncio.timeout(STALLED_S):
-                await sent.wait()
+            async with asyncio.timeout(STALLED_CLIENT_TIMEOUT_S):
+                await sent_event.wait()
         except TimeoutError:
-            raise server_error(Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_S} s") from None
+            raise server_error(
+                Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_CLIENT_TIMEOUT_S} s"
+            ) from None

@@ -21,7 +21,9 @@ from danube_raft.config.certificates import server_context
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
 
-_PEM = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE)
+_PEM_CERTIFICATE_PATTERN = re.compile(
+    rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
+)
 _VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 
 log = logging.getLogger("danube_raft.etcd")
@@ -34,20 +36,20 @@ class Certificates:
         self._config = config
         self.context: ssl.SSLContext | None = None
         """None: the port has no TLS."""
-        self.are_optional = False
+        self.is_client_certificate_optional = False
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
         self._last_contents: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
-            self._load(self._read())
+            self._load(self._read_files())
 
-    def for_connection(self) -> ssl.SSLContext | None:
+    def context_for_connection(self) -> ssl.SSLContext | None:
         """The context for a new connection."""
         context = self.context
         if context is not None and self._config.etcd_client_ca_file:
-            context.verify_mode = ssl.CERT_OPTIONAL if self.are_optional else ssl.CERT_REQUIRED
+            context.verify_mode = ssl.CERT_OPTIONAL if self.is_client_certificate_optional else ssl.CERT_REQUIRED
         return context
 
     def refresh(self) -> None:
@@ -55,7 +57,7 @@ class Certificates:
         if self.context is None:
             return
         try:
-            contents = self._read()
+            contents = self._read_files()
             if contents != self._last_contents and self._load(contents):
                 log.info("reloaded the certificates of the etcd port")
         except ConfigInvalid as error:
@@ -63,7 +65,7 @@ class Certificates:
                 log.warning("the etcd port keeps its previous certificates: %s", error.message)
             self.report = self.report | {"etcd_reload_error": error.message}
 
-    def _read(self) -> tuple[bytes, ...]:
+    def _read_files(self) -> tuple[bytes, ...]:
         config = self._config
         paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file)
         try:
@@ -76,14 +78,14 @@ class Certificates:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
         self._last_contents = contents
         context = server_context(self._config)
-        if self._read() != contents:
+        if self._read_files() != contents:
             self._last_contents = ()
             return False
-        chain, _, authorities = contents
+        chain_pem, _, client_ca_pem = contents
         self.context = context
         self.report = {
-            "etcd_certificate_expiry_seconds": earliest_expiry(chain),
-            "etcd_client_ca_expiry_seconds": earliest_expiry(authorities),
+            "etcd_certificate_expiry_seconds": earliest_expiry(chain_pem),
+            "etcd_client_ca_expiry_seconds": earliest_expiry(client_ca_pem),
         }
         return True
 
@@ -91,7 +93,7 @@ class Certificates:
 def earliest_expiry(pem: bytes) -> int | None:
     """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
     expiries = []
-    for body in _PEM.findall(pem):
+    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
         # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.
         with contextlib.suppress(ValueError, IndexError):
             expiries.append(_not_after(base64.b64decode(body)))
@@ -105,8 +107,8 @@ class _DerElement(NamedTuple):
 
 def _not_after(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    envelope = _split_der(certificate)[0]
-    tbs_certificate = _split_der(envelope.content)[0]
+    certificate_element = _split_der(certificate)[0]
+    tbs_certificate = _split_der(certificate_element.content)[0]
     fields = (element for element in _split_der(tbs_certificate.content) if element.tag != _VERSION_TAG)
     _serial, _algorithm, _issuer, validity, *_ = fields
     _not_before, (tag, time), *_ = _split_der(validity.content)
@@ -119,12 +121,12 @@ def _split_der(der: bytes) -> list[_DerElement]:
     """Split bytes into consecutive DER values."""
     elements = []
     while der:
-        tag, size, start = der[0], der[1], 2
-        if size & 0x80:
-            start += size & 0x7F
-            size = int.from_bytes(der[2:start])
-        elements.append(_DerElement(tag, der[start : start + size]))
-        der = der[start + size :]
+        tag, content_bytes, content_offset = der[0], der[1], 2
+        if content_bytes & 0x80:
+            content_offset += content_bytes & 0x7F
+            content_bytes = int.from_bytes(der[2:content_offset])
+        elements.append(_DerElement(tag, der[content_offset : content_offset + content_bytes]))
+        der = der[content_offset + content_bytes :]
     return elements
 
 

@@ -11,16 +11,16 @@ from typing import Any, Final
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import (
-    DESCEND,
     ETCD_SORT_TARGETS,
-    check_order,
+    SORT_DESCENDING,
+    check_sort_options,
     delete_range_step,
     positive_or_none,
     put_step,
 )
 from danube_raft.node.etcd.records import (
     check_key,
-    clamp,
+    clamp_to_node_integer,
     fill_key_value,
     is_one_key,
     key_range,
@@ -50,15 +50,15 @@ from danube_raft.wire.transactions import (
 
 COMPARE_FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 """The field name of each comparison target."""
-RELATIONS: Final = ("=", ">", "<", "!=")
+COMPARE_OPERATORS: Final = ("=", ">", "<", "!=")
 
 
 def txn(request: Any) -> Procedure:
     """Serve Txn."""
     steps: list[Operation[Any]] = []
     transaction = _translate_txn(request, MAX_STEPS, steps)
-    ranges = [step for step in steps if isinstance(step, RangeStep)]
-    if len(ranges) == len(steps):
+    range_steps = [step for step in steps if isinstance(step, RangeStep)]
+    if len(range_steps) == len(steps):
         operations = (*request.success, *request.failure)
         # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may
         # check a lock.
@@ -67,7 +67,7 @@ def txn(request: Any) -> Procedure:
         read_txn = ReadTxnOp(compare=transaction.compare, then=transaction.then, else_=transaction.else_)
         reply = yield NodeRequest(read_txn, STALE if is_serializable else LINEARIZABLE)
     else:
-        reads_history = any(step.revision for step in ranges)
+        reads_history = any(step.revision for step in range_steps)
         if reads_history and parse_status((yield NodeRequest(StatusOp())))["feature_level"] >= 3:
             transaction = _mark_watchable(transaction)
         reply = yield NodeRequest(transaction)
@@ -109,9 +109,9 @@ def _mark_watchable(transaction: TxnOp) -> TxnOp:
 
 def _translate_compare(compare: Any) -> WireCondition:
     check_key(compare.key)
-    if not 0 <= compare.target < len(COMPARE_FIELDS) or not 0 <= compare.result < len(RELATIONS):
+    if not 0 <= compare.target < len(COMPARE_FIELDS) or not 0 <= compare.result < len(COMPARE_OPERATORS):
         raise server_error(Status.INVALID_ARGUMENT, "invalid comparison")
-    field, relation = COMPARE_FIELDS[compare.target], RELATIONS[compare.result]
+    field, relation = COMPARE_FIELDS[compare.target], COMPARE_OPERATORS[compare.result]
     expected = getattr(compare, field)
     if field == "lease":
         expected = to_node_lease_id(expected)
@@ -119,7 +119,7 @@ def _translate_compare(compare: Any) -> WireCondition:
         if expected < 0:
             # Every version and revision is greater, so the comparison is always true or always false.
             relation, expected = "<", MAX_INTEGER if relation in (">", "!=") else 0
-        expected = clamp(expected)
+        expected = clamp_to_node_integer(expected)
     if is_one_key(compare):
         return long_condition(field=field, relation=relation, key=compare.key, end=None, expected=expected)
     start, end = key_range(compare)
@@ -146,7 +146,7 @@ def _translate_operation(operation: Any, operations_left: int, steps: list[Opera
 
 
 def _range_step(request: Any) -> RangeStep:
-    check_order(request)
+    check_sort_options(request)
     start, end = key_range(request)
     min_mod, max_mod = _revision_filter(request.min_mod_revision, request.max_mod_revision)
     min_create, max_create = _revision_filter(request.min_create_revision, request.max_create_revision)
@@ -158,7 +158,7 @@ def _range_step(request: Any) -> RangeStep:
         keys_only=request.keys_only or request.count_only,
         revision=positive_or_none(request.revision),
         order=ETCD_SORT_TARGETS[request.sort_target],
-        descending=request.sort_order == DESCEND,
+        descending=request.sort_order == SORT_DESCENDING,
         min_mod_revision=min_mod,
         max_mod_revision=max_mod,
         min_create_revision=min_create,
@@ -167,9 +167,13 @@ def _range_step(request: Any) -> RangeStep:
     )
 
 
-def _revision_filter(lowest: int, highest: int) -> tuple[int, int | None]:
+def _revision_filter(min_revision: int, max_revision: int) -> tuple[int, int | None]:
     """A revision filter for the node. A negative upper limit excludes every record."""
-    return (MAX_INTEGER, None) if highest < 0 else (clamp(lowest), positive_or_none(highest))
+    return (
+        (MAX_INTEGER, None)
+        if max_revision < 0
+        else (clamp_to_node_integer(min_revision), positive_or_none(max_revision))
+    )
 
 
 class _ResponseBuilder:
@@ -177,7 +181,7 @@ class _ResponseBuilder:
 
     def __init__(self, revision: int) -> None:
         self._revision = revision
-        self._headers_before_change: list[Any] | None = []
+        self._headers_before_first_write: list[Any] | None = []
         """The headers of the operations so far; None: an operation has changed a key."""
 
     def fill(self, txn_response: Any, request: Any, result: TxnResult) -> None:
@@ -218,13 +222,13 @@ class _ResponseBuilder:
         for record in () if request.count_only else result.records:
             fill_key_value(response.kvs.add(), record)
 
-    def _set_revision(self, header: Any, has_changed: bool) -> None:
+    def _set_revision(self, header: Any, has_changed_key: bool) -> None:
         header.revision = self._revision
-        if self._headers_before_change is None:
+        if self._headers_before_first_write is None:
             return
-        if has_changed:
-            for earlier_header in self._headers_before_change:
+        if has_changed_key:
+            for earlier_header in self._headers_before_first_write:
                 earlier_header.revision = self._revision - 1
-            self._headers_before_change = None
+            self._headers_before_first_write = None
         else:
-            self._headers_before_change.append(header)
+            self._headers_before_first_write.append(header)

@@ -10,27 +10,27 @@ from typing import Final
 
 from danube_raft.node.etcd.messages import METHODS
 
-_DOWNGRADE: Final = (
+_DOWNGRADE_REASON: Final = (
     "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; "
     "see docs/guides/upgrade.md"
 )
-_UPDATE: Final = (
+_MEMBER_UPDATE_REASON: Final = (
     "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
 )
-_REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
+_REFLECTION_REASON: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 
-_METHODS: Final = {
-    "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE,
-    "/etcdserverpb.Cluster/MemberUpdate": _UPDATE,
-    "/grpc.reflection.": _REFLECTION,
+_REASONS_BY_METHOD: Final = {
+    "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE_REASON,
+    "/etcdserverpb.Cluster/MemberUpdate": _MEMBER_UPDATE_REASON,
+    "/grpc.reflection.": _REFLECTION_REASON,
 }
 """By prefix of a gRPC path."""
-_ROUTES: Final = {
-    "/v3/maintenance/downgrade": _DOWNGRADE,
-    "/v3/cluster/member/update": _UPDATE,
+_REASONS_BY_ROUTE: Final = {
+    "/v3/maintenance/downgrade": _DOWNGRADE_REASON,
+    "/v3/cluster/member/update": _MEMBER_UPDATE_REASON,
 }
 """By prefix of a path of the JSON gateway."""
-_SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)
+_KNOWN_SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)
 MAX_PATH_CHARACTERS: Final = 200
 """How much of an unknown path is repeated in the error, which must fit into one frame."""
 
@@ -39,11 +39,11 @@ def explain_method(path: str) -> str:
     """Why the gRPC method at this path is not served."""
     service, _, method = path[1:MAX_PATH_CHARACTERS].rpartition("/")
     default_reason = (
-        f"unknown method {method} for service {service}" if service in _SERVICES else f"unknown service {service}"
+        f"unknown method {method} for service {service}" if service in _KNOWN_SERVICES else f"unknown service {service}"
     )
-    return next((reason for prefix, reason in _METHODS.items() if path.startswith(prefix)), default_reason)
+    return next((reason for prefix, reason in _REASONS_BY_METHOD.items() if path.startswith(prefix)), default_reason)
 
 
 def explain_route(path: str) -> str | None:
     """Why this path of etcd's JSON gateway is not served; None if etcd lacks it too."""
-    return next((reason for prefix, reason in _ROUTES.items() if path.startswith(prefix)), None)
+    return next((reason for prefix, reason in _REASONS_BY_ROUTE.items() if path.startswith(prefix)), None)

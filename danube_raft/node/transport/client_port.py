@@ -12,7 +12,7 @@ from typing import Any
 
 import zmq
 
-from danube_raft.config import WILDCARDS, Config, split_address
+from danube_raft.config import WILDCARD_HOSTS, Config, split_address
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, lookup, resolve
 from danube_raft.node.handler import (
@@ -81,14 +81,14 @@ def read_frames(socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False
 def local_address(address: str) -> str:
     """Return the address at which local clients reach a port that listens at `address`: loopback for a wildcard."""
     host, port = split_address("", address)
-    if host in WILDCARDS:
+    if host in WILDCARD_HOSTS:
         host = "[::1]" if host == "[::]" else "127.0.0.1"
     return f"{host}:{port}"
 
 
 def resolve_listen_address(address: str) -> str:
     """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
-    if split_address("", address)[0] in WILDCARDS or is_ip_address(address):
+    if split_address("", address)[0] in WILDCARD_HOSTS or is_ip_address(address):
         return address
     return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
 

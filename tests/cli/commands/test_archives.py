@@ -154,7 +154,7 @@ def test_error_distinguishes_corrupt_archive_from_corrupt_snapshot(run, uncompre
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
 def test_decompression_stops_at_the_size_limit(kind):
     source = io.BytesIO(SUPPORTED[kind](b"{" + bytes(8 * archive.CHUNK_BYTES)))
-    chunks = archive.extract(source, "file", archive.DUMP._replace(max_bytes=2 * archive.CHUNK_BYTES))
+    chunks = archive.extract(source, "file", archive.DUMP_CONTENT._replace(max_bytes=2 * archive.CHUNK_BYTES))
     assert [len(next(chunks)) for _ in range(2)] == [archive.CHUNK_BYTES] * 2
     with pytest.raises(InvalidArgument, match="expands to more than"):
         next(chunks)
@@ -162,7 +162,7 @@ def test_decompression_stops_at_the_size_limit(kind):
 
 def test_snapshot_containing_tar_magic_is_not_detected_as_tar():
     data = archive.MAGIC.ljust(257) + b"ustar"
-    assert archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT) is None
+    assert archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT_CONTENT) is None
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip", "stored zip"])
@@ -178,7 +178,7 @@ def test_corrupt_archive_is_rejected_or_extracts_the_original_bytes(tmp_path, ki
         (tmp_path / "file").write_bytes(data)
         try:
             with (tmp_path / "file").open("rb") as source:
-                assert b"".join(archive.extract(source, "file", archive.DUMP)) == DUMP
+                assert b"".join(archive.extract(source, "file", archive.DUMP_CONTENT)) == DUMP
         except (Corrupt, InvalidArgument):
             rejected_count += 1
     assert rejected_count > len(intact_archive)

@@ -44,19 +44,21 @@ class Callers:
         """Whether clients may send passwords and tokens to this port."""
         self._anonymous_has_open_access = not has_keys or (is_local and not config.etcd_client_ca_file)
         self._certificate_has_open_access = not has_keys or config.etcd_certificates_admin
-        self._clients: dict[tuple[Caller, str | None], Client] = {}
+        self._client_cache: dict[tuple[Caller, str | None], Client] = {}
 
-    def client(self, exchange: Exchange) -> Client:
+    def client_for_request(self, exchange: Exchange) -> Client:
         """The sender of a request."""
         fields = exchange.headers.fields
-        header = fields.get("token") or fields.get("grpc-metadata-token") or fields.get("authorization")
-        if header is not None and len(header) > MAX_TOKEN_CHARACTERS:
-            header = ""
-        client = self._clients.get((exchange.caller, header))
+        token_header = fields.get("token") or fields.get("grpc-metadata-token") or fields.get("authorization")
+        if token_header is not None and len(token_header) > MAX_TOKEN_CHARACTERS:
+            token_header = ""
+        client = self._client_cache.get((exchange.caller, token_header))
         if client is None:
-            if len(self._clients) >= MAX_CACHED_CLIENTS:
-                self._clients.clear()
-            client = self._clients[exchange.caller, header] = self._new_client(exchange.caller, _parse_token(header))
+            if len(self._client_cache) >= MAX_CACHED_CLIENTS:
+                self._client_cache.clear()
+            client = self._client_cache[exchange.caller, token_header] = self._new_client(
+                exchange.caller, _parse_token(token_header)
+            )
         return client
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:

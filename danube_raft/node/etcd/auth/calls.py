@@ -23,8 +23,8 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.auth.logins import Logins
 from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, plaintext_error, server_error, with_header
 from danube_raft.node.etcd.service import (
-    BARRIER,
     NODE_USER,
+    READ_BARRIER,
     Client,
     NodeRequest,
     parse_status,
@@ -59,28 +59,28 @@ from danube_raft.wire.user_operations import (
 
 AuthHandler: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
-LEVEL_WAIT_S: Final = 4.0
+FEATURE_LEVEL_WAIT_S: Final = 4.0
 """How long a change waits for feature level 3, and AuthEnable for the members to confirm it. etcdctl times out after
 5 s."""
-RETRY_S: Final = 0.1
-MAX_LOGIN_BYTES: Final = 16 << 10
+RETRY_DELAY_S: Final = 0.1
+MAX_LOGIN_REQUEST_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""
-_LOGIN_FAILED: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
-_NO_USER: Final = AUTH_ERRORS[accounts.NO_USER]
-_NO_ROLE: Final = AUTH_ERRORS[accounts.NO_ROLE]
+_LOGIN_FAILED_ERROR: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
+_USER_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_USER]
+_ROLE_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_ROLE]
 _ROOT_PERMISSION: Final = PermissionRow(key=b"", range_end=accounts.UNBOUNDED_END, access=FULL_ACCESS)
 
 
-async def _write(client: Client, operation: Operation[Any]) -> WireReply:
-    deadline = monotonic() + LEVEL_WAIT_S
+async def _submit_change(client: Client, operation: Operation[Any]) -> WireReply:
+    deadline = monotonic() + FEATURE_LEVEL_WAIT_S
     while True:
         try:
             return await client.request(NodeRequest(operation))
         except EtcdError as error:
-            awaits_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_LEVEL
-            if not awaits_level or monotonic() >= deadline:
+            awaits_feature_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_LEVEL
+            if not awaits_feature_level or monotonic() >= deadline:
                 raise
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 async def _require(client: Client, condition: object, error: tuple[Status, str]) -> None:
@@ -110,7 +110,7 @@ def _header_only_response(reply: WireReply) -> Any:
 async def _user_get(request: Any, client: Client) -> Any:
     listing, reply = await _read_users(client, request.name)
     if request.name not in listing.users:
-        raise server_error(*_NO_USER)
+        raise server_error(*_USER_NOT_FOUND_ERROR)
     return with_header(messages.AuthUserGetResponse(roles=listing.users[request.name]["roles"]), reply)
 
 
@@ -120,30 +120,30 @@ async def _user_list(_: Any, client: Client) -> Any:
 
 
 async def _user_delete(request: Any, client: Client) -> Any:
-    await _require(client, request.name, _NO_USER)
-    reply = await _write(client, UserRemoveOp(name=request.name))
+    await _require(client, request.name, _USER_NOT_FOUND_ERROR)
+    reply = await _submit_change(client, UserRemoveOp(name=request.name))
     if not UserRemoveOp.read_result(reply[R_RESULT:]).removed_count:
-        raise server_error(*_NO_USER)
+        raise server_error(*_USER_NOT_FOUND_ERROR)
     return _header_only_response(reply)
 
 
-async def _require_names(client: Client, user: str, role: str, no_role: tuple[Status, str]) -> None:
+async def _require_names(client: Client, user: str, role: str, empty_role_error: tuple[Status, str]) -> None:
     """Reject an empty user or role name. As in etcd, an unknown user is reported before the role."""
-    await _require(client, user, _NO_USER)
+    await _require(client, user, _USER_NOT_FOUND_ERROR)
     if not role:
         await client.result(require_admin())
         listing, _ = await _read_users(client, user)
-        raise server_error(*(no_role if user in listing.users else _NO_USER))
+        raise server_error(*(empty_role_error if user in listing.users else _USER_NOT_FOUND_ERROR))
 
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
-    await _require_names(client, request.user, request.role, _NO_ROLE)
-    return _header_only_response(await _write(client, UserGrantRoleOp(name=request.user, role=request.role)))
+    await _require_names(client, request.user, request.role, _ROLE_NOT_FOUND_ERROR)
+    return _header_only_response(await _submit_change(client, UserGrantRoleOp(name=request.user, role=request.role)))
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
     await _require_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
-    return _header_only_response(await _write(client, UserRevokeRoleOp(name=request.name, role=request.role)))
+    return _header_only_response(await _submit_change(client, UserRevokeRoleOp(name=request.name, role=request.role)))
 
 
 # ---------------------------------------------------------------- roles
@@ -151,13 +151,13 @@ async def _user_revoke_role(request: Any, client: Client) -> Any:
 
 async def _role_add(request: Any, client: Client) -> Any:
     await _require(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
-    return _header_only_response(await _write(client, RoleAddOp(role=request.name)))
+    return _header_only_response(await _submit_change(client, RoleAddOp(role=request.name)))
 
 
 async def _role_get(request: Any, client: Client) -> Any:
     listing, reply = await _read_roles(client, request.role)
     if request.role not in listing.roles:
-        raise server_error(*_NO_ROLE)
+        raise server_error(*_ROLE_NOT_FOUND_ERROR)
     response = messages.AuthRoleGetResponse()
     for row in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]:
         permission = read_as(PermissionRow, row)
@@ -172,35 +172,37 @@ async def _role_list(_: Any, client: Client) -> Any:
 
 
 async def _role_delete(request: Any, client: Client) -> Any:
-    await _require(client, request.role, _NO_ROLE)
-    return _header_only_response(await _write(client, RoleRemoveOp(role=request.role)))
+    await _require(client, request.role, _ROLE_NOT_FOUND_ERROR)
+    return _header_only_response(await _submit_change(client, RoleRemoveOp(role=request.role)))
 
 
 async def _role_grant(request: Any, client: Client) -> Any:
     perm = request.perm
     await _require(client, request.HasField("perm"), (Status.INVALID_ARGUMENT, "permission not given"))
     await _require(client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType"))
-    await _require(client, request.name, _NO_ROLE)
-    grant = RoleGrantOp(role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType])
-    return _header_only_response(await _write(client, grant))
+    await _require(client, request.name, _ROLE_NOT_FOUND_ERROR)
+    grant_op = RoleGrantOp(
+        role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType]
+    )
+    return _header_only_response(await _submit_change(client, grant_op))
 
 
 async def _role_revoke(request: Any, client: Client) -> Any:
-    await _require(client, request.role, _NO_ROLE)
-    revoke = RoleRevokeOp(role=request.role, key=request.key, range_end=request.range_end)
-    return _header_only_response(await _write(client, revoke))
+    await _require(client, request.role, _ROLE_NOT_FOUND_ERROR)
+    revoke_op = RoleRevokeOp(role=request.role, key=request.key, range_end=request.range_end)
+    return _header_only_response(await _submit_change(client, revoke_op))
 
 
 # ---------------------------------------------------------------- the service
 
 
-async def _disable(_: Any, client: Client) -> Any:
-    return _header_only_response(await _write(client, AuthDisableOp()))
+async def _disable_auth(_: Any, client: Client) -> Any:
+    return _header_only_response(await _submit_change(client, AuthDisableOp()))
 
 
-async def _status(_: Any, client: Client) -> Any:
+async def _auth_status(_: Any, client: Client) -> Any:
     """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
-    await client.request(BARRIER)
+    await client.request(READ_BARRIER)
     reply = await client.request(NodeRequest(StatusOp(), user=None if client.credentials.token else NODE_USER))
     node_status = parse_status(reply)
     response = messages.AuthStatusResponse(
@@ -214,11 +216,11 @@ class AuthService:
 
     def __init__(self, accepts_passwords: bool) -> None:
         self._accepts_passwords = accepts_passwords
-        self._logins = Logins()
-        calls: dict[str, AuthHandler] = {
-            "AuthEnable": self._enable,
-            "AuthDisable": _disable,
-            "AuthStatus": _status,
+        self._password_verifier = Logins()
+        handlers_by_method: dict[str, AuthHandler] = {
+            "AuthEnable": self._enable_auth,
+            "AuthDisable": _disable_auth,
+            "AuthStatus": _auth_status,
             "Authenticate": self._authenticate,
             "UserAdd": self._user_add,
             "UserGet": _user_get,
@@ -235,56 +237,61 @@ class AuthService:
             "RoleRevokePermission": _role_revoke,
         }
         self.handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
-            f"/etcdserverpb.Auth/{name}": partial(serve_coroutine, call) for name, call in calls.items()
+            f"/etcdserverpb.Auth/{name}": partial(serve_coroutine, handler)
+            for name, handler in handlers_by_method.items()
         }
 
-    def _check_transport(self) -> None:
+    def _require_password_transport(self) -> None:
         if not self._accepts_passwords:
             raise plaintext_error()
 
-    async def _enable(self, _: Any, client: Client) -> Any:
+    async def _enable_auth(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
-        self._check_transport()
-        return _header_only_response(await _write(client, AuthEnableOp()))
+        self._require_password_transport()
+        return _header_only_response(await _submit_change(client, AuthEnableOp()))
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
-        if request.ByteSize() > MAX_LOGIN_BYTES:
-            raise server_error(*_LOGIN_FAILED)
+        if request.ByteSize() > MAX_LOGIN_REQUEST_BYTES:
+            raise server_error(*_LOGIN_FAILED_ERROR)
         name = request.name if len(request.name.encode()) <= MAX_NAME_BYTES else ""
         reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=NODE_USER))
         login = UserLoginOp.read_result(reply[R_RESULT:])
         credentials = client.credentials
         if not login.auth_enabled and (credentials.has_open_access or credentials.name):
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
-        self._check_transport()
+        self._require_password_transport()
         has_token = login.token is not None and hmac.compare_digest(login.token, credentials.token)
-        if not await self._logins.verify(client.host, name, request.password.encode(), login.password_hash, has_token):
-            raise server_error(*_LOGIN_FAILED)
+        if not await self._password_verifier.verify(
+            client.host, name, request.password.encode(), login.password_hash, has_token
+        ):
+            raise server_error(*_LOGIN_FAILED_ERROR)
         return with_header(messages.AuthenticateResponse(token=login.token), reply)
 
     async def _user_add(self, request: Any, client: Client) -> Any:
         await _require(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
         password_hash = None if request.options.no_password else await self._password_hash(request, client)
-        create = UserCreateOp(name=request.name, password_hash=password_hash, secret=secrets.token_bytes(SECRET_BYTES))
-        return _header_only_response(await _write(client, create))
+        create_op = UserCreateOp(
+            name=request.name, password_hash=password_hash, secret=secrets.token_bytes(SECRET_BYTES)
+        )
+        return _header_only_response(await _submit_change(client, create_op))
 
     async def _change_password(self, request: Any, client: Client) -> Any:
-        await _require(client, request.name, _NO_USER)
+        await _require(client, request.name, _USER_NOT_FOUND_ERROR)
         # As in etcd, no password matches after a change to the empty password.
-        is_empty = not (request.password or request.hashedPassword)
-        password_hash = b"" if is_empty else await self._password_hash(request, client)
-        secret = secrets.token_bytes(SECRET_BYTES)
-        change = UserPasswordOp(name=request.name, password_hash=password_hash, secret=secret)
-        return _header_only_response(await _write(client, change))
+        is_password_empty = not (request.password or request.hashedPassword)
+        password_hash = b"" if is_password_empty else await self._password_hash(request, client)
+        token_secret = secrets.token_bytes(SECRET_BYTES)
+        change_op = UserPasswordOp(name=request.name, password_hash=password_hash, secret=token_secret)
+        return _header_only_response(await _submit_change(client, change_op))
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
-        self._check_transport()
+        self._require_password_transport()
         password = request.password.encode()
         if len(password) > PASSWORD_BYTES:
             raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {PASSWORD_BYTES} bytes")
         await client.result(require_admin())
         if password or not request.hashedPassword:
-            return await self._logins.hash(client.host, password)
+            return await self._password_verifier.hash(client.host, password)
         try:
             return base64.b64decode(request.hashedPassword, validate=True)
         except ValueError:

@@ -1,11 +1,11 @@
 """Hashes and verifies passwords in threads, shares those threads among hosts, and limits the rate of failed logins.
 
-    attempt ──► lane of (host, user) ──► cached result? ──► one hash per host at a time ──► threads
+    attempt ──► queue of (host, user) ──► cached result? ──► one hash per host at a time ──► threads
 
 Rules:
-- Failures slow down only their own lane, so a host cannot lock out another host or another user. A client that presents
-  the user's valid token has a lane apart from those that do not.
-- The cache is consulted only at the head of a lane, and a miss is charged before any wait. Otherwise an attacker could
+- Failures slow down only their queue, so a host cannot lock out another host or another user. A client that presents
+  the user's valid token does not share a queue with clients that do not.
+- The cache is consulted only at the head of a queue, and a miss is charged before any wait. Otherwise an attacker could
   test guesses against the cache at full speed.
 - Repeating a wrong password is not charged as a new guess, so a client with an outdated password does not delay others.
 - An unknown user is treated like a known user with another password.
@@ -33,19 +33,19 @@ from danube_raft.wire.passwords import hash_password, verify_password
 
 T = TypeVar("T")
 
-THREADS: Final = max(1, min(4, len(os.sched_getaffinity(0)) // 2))
+HASH_THREAD_COUNT: Final = max(1, min(4, len(os.sched_getaffinity(0)) // 2))
 """At most half of the CPUs hash, so that logins cannot starve the node."""
-FREE_FAILURES: Final = 5
+UNTHROTTLED_FAILURES: Final = 5
 GUESS_INTERVAL_S: Final = 0.5
-"""After `FREE_FAILURES`, a lane gets one new guess per this interval."""
+"""After `UNTHROTTLED_FAILURES`, a queue gets one new guess per this interval."""
 FAILURE_EXPIRY_S: Final = 2 * GUESS_INTERVAL_S
-"""Longer than `GUESS_INTERVAL_S`, so that a lane stays slow while the guesses continue."""
-LANE_MAX: Final = 1_000
-"""Logins that wait in one lane."""
-HOST_HASHES_MAX: Final = 256
+"""Longer than `GUESS_INTERVAL_S`, so that a queue stays slow while the guesses continue."""
+MAX_LOGIN_QUEUE_LENGTH: Final = 1_000
+"""Logins that wait in the queue of one host and user."""
+MAX_QUEUED_HASHES_PER_HOST: Final = 256
 """Hashes of one host that wait for a thread."""
-WAITING_MAX: Final = 20_000
-"""Logins that wait in all lanes, and hashes of all hosts.
+MAX_QUEUED_LOGINS: Final = 20_000
+"""Logins that wait in all queues, and hashes of all hosts.
 
 Beyond it, a request is accepted only if its own queue is empty.
 """
@@ -61,21 +61,21 @@ class _KeyedQueues:
         self._length_max = length_max
         self._locks: dict[Hashable, asyncio.Lock] = {}
         self._lengths: dict[Hashable, int] = {}
-        self._total = 0
+        self._total_length = 0
 
     @asynccontextmanager
-    async def head(self, key: Hashable) -> AsyncIterator[None]:
+    async def wait_for_head(self, key: Hashable) -> AsyncIterator[None]:
         """Wait for the head of a queue. Raises EtcdError if the queue is full."""
         length = self._lengths.get(key, 0)
-        if length >= self._length_max or (length and self._total >= WAITING_MAX):
+        if length >= self._length_max or (length and self._total_length >= MAX_QUEUED_LOGINS):
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
         self._lengths[key] = length + 1
-        self._total += 1
+        self._total_length += 1
         try:
             async with self._locks.setdefault(key, asyncio.Lock()):
                 yield
         finally:
-            self._total -= 1
+            self._total_length -= 1
             self._lengths[key] -= 1
             if not self._lengths[key]:
                 del self._lengths[key], self._locks[key]
@@ -85,15 +85,15 @@ class Logins:
     """Hashes and verifies passwords for one port."""
 
     def __init__(self) -> None:
-        self._threads = ThreadPoolExecutor(THREADS, "bcrypt")
-        self._lanes = _KeyedQueues(LANE_MAX)
-        self._hosts = _KeyedQueues(HOST_HASHES_MAX)
-        self._failures: dict[Hashable, int] = {}
-        """By lane: the charged guesses. One expires every `FAILURE_EXPIRY_S`."""
-        self._results: OrderedDict[bytes, bool] = OrderedDict()
+        self._thread_pool = ThreadPoolExecutor(HASH_THREAD_COUNT, "bcrypt")
+        self._login_queues = _KeyedQueues(MAX_LOGIN_QUEUE_LENGTH)
+        self._hash_queues_by_host = _KeyedQueues(MAX_QUEUED_HASHES_PER_HOST)
+        self._failure_counts: dict[Hashable, int] = {}
+        """By throttle key (host, user, has a token): the failure count. One expires every `FAILURE_EXPIRY_S`."""
+        self._result_cache: OrderedDict[bytes, bool] = OrderedDict()
         """By keyed digest of user, hash and password; the least recently used first. A new password has a new hash."""
-        self._digest_key = secrets.token_bytes(32)
-        self._log_limit = LogRateLimiter(log, "%d more logins failed")
+        self._cache_hash_key = secrets.token_bytes(32)
+        self._log_rate_limiter = LogRateLimiter(log, "%d more logins failed")
 
     async def hash(self, host: str, password: bytes) -> bytes:
         """A new hash of a password. Raises EtcdError if too many hashes wait."""
@@ -103,37 +103,39 @@ class Logins:
         self, host: str, user: str, password: bytes, password_hash: bytes | None, has_token: bool = False
     ) -> bool:
         """Whether a password matches the user's hash. Raises EtcdError if too many logins wait."""
-        lane = host, user, has_token
-        digest = hashlib.blake2b(repr((user, password_hash, password)).encode(), key=self._digest_key).digest()
-        async with self._lanes.head(lane):
-            if self._failures.get(lane, 0) >= FREE_FAILURES:
+        throttle_key = host, user, has_token
+        cache_key = hashlib.blake2b(repr((user, password_hash, password)).encode(), key=self._cache_hash_key).digest()
+        async with self._login_queues.wait_for_head(throttle_key):
+            if self._failure_counts.get(throttle_key, 0) >= UNTHROTTLED_FAILURES:
                 await asyncio.sleep(GUESS_INTERVAL_S)
-            if digest in self._results:
-                self._results.move_to_end(digest)
-                return self._results[digest]
-            self._charge_guess(lane)
-            matches = await self._run_in_thread(host, partial(verify_password, password, password_hash))
-            self._results[digest] = matches
-            if len(self._results) > CACHED_RESULTS_MAX:
-                self._results.popitem(last=False)
-        if not matches and self._log_limit.should_log(int(monotonic() * 1_000)):
+            if cache_key in self._result_cache:
+                self._result_cache.move_to_end(cache_key)
+                return self._result_cache[cache_key]
+            self._count_failure(throttle_key)
+            is_match = await self._run_in_thread(host, partial(verify_password, password, password_hash))
+            self._result_cache[cache_key] = is_match
+            if len(self._result_cache) > CACHED_RESULTS_MAX:
+                self._result_cache.popitem(last=False)
+        if not is_match and self._log_rate_limiter.should_log(int(monotonic() * 1_000)):
             # An unknown name may be a password that was typed into the wrong field.
-            subject = f"user {user!a}" if password_hash else "a user that is unknown or has no password"
-            log.warning("login from %s failed for %s", host, subject)
-        return matches
+            user_description = f"user {user!a}" if password_hash else "a user that is unknown or has no password"
+            log.warning("login from %s failed for %s", host, user_description)
+        return is_match
 
-    def _charge_guess(self, lane: Hashable) -> None:
-        if lane not in self._failures:
-            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_guess, lane)
-        self._failures[lane] = min(self._failures.get(lane, 0) + 1, 2 * FREE_FAILURES)
+    def _count_failure(self, throttle_key: Hashable) -> None:
+        if throttle_key not in self._failure_counts:
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_failure, throttle_key)
+        self._failure_counts[throttle_key] = min(
+            self._failure_counts.get(throttle_key, 0) + 1, 2 * UNTHROTTLED_FAILURES
+        )
 
-    def _expire_guess(self, lane: Hashable) -> None:
-        self._failures[lane] -= 1
-        if self._failures[lane]:
-            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_guess, lane)
+    def _expire_failure(self, throttle_key: Hashable) -> None:
+        self._failure_counts[throttle_key] -= 1
+        if self._failure_counts[throttle_key]:
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_failure, throttle_key)
         else:
-            del self._failures[lane]
+            del self._failure_counts[throttle_key]
 
     async def _run_in_thread(self, host: str, function: Callable[[], T]) -> T:
-        async with self._hosts.head(host):
-            return await asyncio.get_running_loop().run_in_executor(self._threads, function)
+        async with self._hash_queues_by_host.wait_for_head(host):
+            return await asyncio.get_running_loop().run_in_executor(self._thread_pool, function)

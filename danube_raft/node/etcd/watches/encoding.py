@@ -23,10 +23,10 @@ from danube_raft.wire.records import EVENT_KIND, EVENT_PREVIOUS, EVENT_RECORD, K
 
 T = TypeVar("T")
 
-ENVELOPE_BYTES: Final = 64
+ENVELOPE_OVERHEAD_BYTES: Final = 64
 """Upper bound of the bytes beside the events, in a frame of the node and in a response."""
 CREATED_RESPONSE: Final = messages.WatchResponse(created=True).SerializeToString()
-_FRAGMENT: Final = messages.WatchResponse(fragment=True).SerializeToString()
+_ENCODED_FRAGMENT_FLAG: Final = messages.WatchResponse(fragment=True).SerializeToString()
 
 
 def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
@@ -37,13 +37,13 @@ def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
     last_arguments: object = None
     last_result: T
 
-    def call(*arguments: object) -> T:
+    def cached_function(*arguments: object) -> T:
         nonlocal last_arguments, last_result
         if arguments != last_arguments:
             last_arguments, last_result = arguments, function(*arguments)
         return last_result
 
-    return call
+    return cached_function
 
 
 @lru_cache(maxsize=16)
@@ -64,7 +64,7 @@ def encode_watch_id(watch_id: int) -> bytes:
 @_cache_last_result
 def charged_credit(events: Sequence[WireEvent]) -> int:
     """Upper bound of the credit that the node has charged for a frame with these events."""
-    return ENVELOPE_BYTES + sum(map(event_bytes, events))
+    return ENVELOPE_OVERHEAD_BYTES + sum(map(event_bytes, events))
 
 
 @_cache_last_result
@@ -72,15 +72,15 @@ def encode_events(events: Sequence[WireEvent], oldest_revision: int) -> bytes:
     """The events of a response. The events of `oldest_revision` get no previous records."""
     response = messages.WatchResponse()
     for event in events:
-        kind, record, previous = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
-        encoded = response.events.add()
+        kind, record, previous_record = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
+        event_message = response.events.add()
         if kind == DELETE_EVENT:
-            encoded.type = kind
-            encoded.kv.key, encoded.kv.mod_revision = key_bytes(record[KEY]), record[MOD_REVISION]
+            event_message.type = kind
+            event_message.kv.key, event_message.kv.mod_revision = key_bytes(record[KEY]), record[MOD_REVISION]
         else:
-            fill_key_value(encoded.kv, record)
-        if previous is not None and event_revision(event) != oldest_revision:
-            fill_key_value(encoded.prev_kv, previous)
+            fill_key_value(event_message.kv, record)
+        if previous_record is not None and event_revision(event) != oldest_revision:
+            fill_key_value(event_message.prev_kv, previous_record)
     return bytes(response.SerializeToString())
 
 
@@ -89,14 +89,14 @@ def split_into_fragments(events: Sequence[WireEvent], oldest_revision: int, max_
 
     All but the last are marked as fragments.
     """
-    parts: list[bytes] = []
+    fragments: list[bytes] = []
     fragment_events: list[bytes] = []
-    free_bytes = max_bytes - ENVELOPE_BYTES
+    free_bytes = max_bytes - ENVELOPE_OVERHEAD_BYTES
     for event in events:
-        part = encode_events((event,), oldest_revision)
-        if len(part) > free_bytes and fragment_events:
-            parts.append(b"".join((_FRAGMENT, *fragment_events)))
-            fragment_events, free_bytes = [], max_bytes - ENVELOPE_BYTES
-        fragment_events.append(part)
-        free_bytes -= len(part)
-    return [*parts, b"".join(fragment_events)]
+        encoded_event = encode_events((event,), oldest_revision)
+        if len(encoded_event) > free_bytes and fragment_events:
+            fragments.append(b"".join((_ENCODED_FRAGMENT_FLAG, *fragment_events)))
+            fragment_events, free_bytes = [], max_bytes - ENVELOPE_OVERHEAD_BYTES
+        fragment_events.append(encoded_event)
+        free_bytes -= len(encoded_event)
+    return [*fragments, b"".join(fragment_events)]

@@ -25,9 +25,9 @@ from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS, WireReply
 from danube_raft.wire.limits import MAX_WATCH_POSITIONS
 from danube_raft.wire.watch_operations import WatchPositionsOp
 
-REQUESTS_MAX: Final = 1_000
+MAX_WAITING_REQUESTS: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
-ATTEMPTS: Final = 5
+MAX_QUERY_ATTEMPTS: Final = 5
 """Queries for one progress request. A query is repeated if an event or a new watch has overtaken its result."""
 
 
@@ -40,28 +40,28 @@ class _PositionQuery:
     def __init__(self, on_synced: Callable[[list[RangeWatch], int], None], on_done: Callable[[], None]) -> None:
         self._on_synced = on_synced
         self._on_done = on_done
-        self._in_flight = 0
+        self._in_flight_count = 0
 
     @property
     def is_running(self) -> bool:
         """Whether a response is outstanding."""
-        return self._in_flight > 0
+        return self._in_flight_count > 0
 
     def start(self, user: bytes, watches: Iterable[RangeWatch]) -> None:
         """Query the node. If it has none of the watches, nothing is called."""
-        by_link: defaultdict[NodeLink, list[RangeWatch]] = defaultdict(list)
+        watches_by_link: defaultdict[NodeLink, list[RangeWatch]] = defaultdict(list)
         for watch in watches:
             if watch.node_watch_id:
-                by_link[watch.link].append(watch)
-        for link, link_watches in by_link.items():
-            for start in range(0, len(link_watches), MAX_WATCH_POSITIONS):
-                batch = link_watches[start : start + MAX_WATCH_POSITIONS]
+                watches_by_link[watch.link].append(watch)
+        for link, link_watches in watches_by_link.items():
+            for start_index in range(0, len(link_watches), MAX_WATCH_POSITIONS):
+                batch = link_watches[start_index : start_index + MAX_WATCH_POSITIONS]
                 query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
-                self._in_flight += 1
+                self._in_flight_count += 1
                 link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
 
     def _receive(self, batch: list[RangeWatch], query: WatchPositionsOp, reply: WireReply) -> None:
-        self._in_flight -= 1
+        self._in_flight_count -= 1
         if not reply[R_STATUS]:
             revision = reply[R_REVISION]
             positions = zip(batch, query.watches, query.read_result(reply[R_RESULT:]).revisions, strict=True)
@@ -73,7 +73,7 @@ class _PositionQuery:
                 ],
                 revision,
             )
-        if not self._in_flight:
+        if not self._in_flight_count:
             self._on_done()
 
 
@@ -82,13 +82,13 @@ class ProgressNotifier:
 
     def __init__(self, stream: WatchOwner) -> None:
         self._stream = stream
-        self._requested_query = _PositionQuery(self._collect, self._respond)
-        self._waiting_requests = self._served_requests = 0
+        self._on_demand_query = _PositionQuery(self._record_synced_watches, self._respond)
+        self._waiting_request_count = self._active_request_count = 0
         """The numbers of requests for the next query and for the running one.
 
         A response is never older than its request.
         """
-        self._attempts = 0
+        self._query_attempts = 0
         self._queried_watches: list[RangeWatch] = []
         self._synced_revisions: dict[RangeWatch, int] = {}
         """The results of the running query."""
@@ -96,35 +96,39 @@ class ProgressNotifier:
         self._subscribers: dict[RangeWatch, None] = {}
         """An ordered set."""
         self._timer: asyncio.TimerHandle | None = None
-        self._is_due = False
+        self._is_notification_due = False
 
     # ---------------------------------------------------------------- on request
 
     def request(self) -> None:
         """Serve a progress request."""
-        self._waiting_requests = min(self._waiting_requests + 1, REQUESTS_MAX)
-        if not self._requested_query.is_running:
-            self._serve_waiting()
+        self._waiting_request_count = min(self._waiting_request_count + 1, MAX_WAITING_REQUESTS)
+        if not self._on_demand_query.is_running:
+            self._serve_waiting_requests()
 
-    def _serve_waiting(self) -> None:
-        self._served_requests, self._waiting_requests, self._attempts = self._waiting_requests, 0, 0
-        if self._served_requests:
-            self._query()
+    def _serve_waiting_requests(self) -> None:
+        self._active_request_count, self._waiting_request_count, self._query_attempts = (
+            self._waiting_request_count,
+            0,
+            0,
+        )
+        if self._active_request_count:
+            self._query_positions()
 
-    def _query(self) -> None:
-        self._attempts += 1
+    def _query_positions(self) -> None:
+        self._query_attempts += 1
         # A new watch whose start is still queued counts as created after this request.
         self._queried_watches = [
-            watch for watch in self._stream.by_id.values() if watch.node_watch_id or watch.is_created
+            watch for watch in self._stream.watches_by_id.values() if watch.node_watch_id or watch.is_created
         ]
-        self._requested_query.start(self._stream.client.user, self._queried_watches)
+        self._on_demand_query.start(self._stream.client.user, self._queried_watches)
 
-    def _collect(self, watches: list[RangeWatch], revision: int) -> None:
+    def _record_synced_watches(self, watches: list[RangeWatch], revision: int) -> None:
         self._synced_revisions.update(dict.fromkeys(watches, revision))
 
     def _respond(self) -> None:
-        by_id, synced_revisions = self._stream.by_id, self._synced_revisions
-        queried_watches = [watch for watch in self._queried_watches if by_id.get(watch.id) is watch]
+        watches_by_id, synced_revisions = self._stream.watches_by_id, self._synced_revisions
+        queried_watches = [watch for watch in self._queried_watches if watches_by_id.get(watch.id) is watch]
         self._queried_watches, self._synced_revisions = [], {}
         if queried_watches and all(
             watch in synced_revisions and synced_revisions[watch] >= watch.start_revision for watch in queried_watches
@@ -133,17 +137,17 @@ class ProgressNotifier:
             # Clients apply the response to every watch whose `created` they have received.
             if all(
                 watch in synced_revisions and watch.can_report_progress(revision)
-                for watch in by_id.values()
+                for watch in watches_by_id.values()
                 if watch.is_created
             ):
-                for _ in range(self._served_requests):
+                for _ in range(self._active_request_count):
                     self._stream.send(revision)
                 for watch in queried_watches:
                     watch.min_progress_revision = max(watch.min_progress_revision, revision)
-            elif self._attempts < ATTEMPTS:
-                self._query()
-        if not self._requested_query.is_running:
-            self._serve_waiting()
+            elif self._query_attempts < MAX_QUERY_ATTEMPTS:
+                self._query_positions()
+        if not self._on_demand_query.is_running:
+            self._serve_waiting_requests()
 
     # ---------------------------------------------------------------- periodically
 
@@ -151,26 +155,26 @@ class ProgressNotifier:
         """Notify this watch after each interval in which it had no events."""
         self._subscribers[watch] = None
         if self._timer is None:
-            self._schedule(asyncio.get_running_loop().time())
+            self._schedule_next_tick(asyncio.get_running_loop().time())
 
     def unsubscribe(self, watch: RangeWatch) -> None:
         """Stop the notifications of this watch, if it has any."""
         self._subscribers.pop(watch, None)
         if not self._subscribers and self._timer is not None:
             self._timer.cancel()
-            self._timer, self._is_due = None, False
+            self._timer, self._is_notification_due = None, False
 
-    def _schedule(self, last_due_at: float) -> None:
+    def _schedule_next_tick(self, last_due_at: float) -> None:
         """Set the timer to the next multiple of the interval after `last_due_at`, so that delays do not add up."""
         loop = asyncio.get_running_loop()
-        interval = self._stream.client.link.config.etcd_progress_ms / 1_000
-        missed_intervals = max(loop.time() - last_due_at, 0) // interval
-        due_at = last_due_at + (missed_intervals + 1) * interval
+        interval_s = self._stream.client.link.config.etcd_progress_ms / 1_000
+        missed_intervals = max(loop.time() - last_due_at, 0) // interval_s
+        due_at = last_due_at + (missed_intervals + 1) * interval_s
         self._timer = loop.call_at(due_at, self._tick, due_at)
 
     def _tick(self, due_at: float) -> None:
-        self._schedule(due_at)
-        self._is_due = True
+        self._schedule_next_tick(due_at)
+        self._is_notification_due = True
         self.notify_if_due()
 
     def notify_if_due(self) -> None:
@@ -178,9 +182,9 @@ class ProgressNotifier:
 
         They wait for the previous ones to be sent, so they never pile up for a slow client.
         """
-        if not self._is_due or self._stream.has_unread_responses or self._periodic_query.is_running:
+        if not self._is_notification_due or self._stream.has_unread_responses or self._periodic_query.is_running:
             return
-        self._is_due = False
+        self._is_notification_due = False
         self._periodic_query.start(self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle])
         for watch in self._subscribers:
             watch.is_idle = True
@@ -189,4 +193,4 @@ class ProgressNotifier:
         for watch in watches:
             if watch in self._subscribers and watch.can_report_progress(revision):
                 watch.min_progress_revision = revision
-                self._stream.write(revision, watch.id_part)
+                self._stream.write(revision, watch.encoded_id)

@@ -21,13 +21,13 @@ from danube_raft.errors import Compacted, Unauthenticated
 from danube_raft.kv.events import event_revision
 from danube_raft.node.etcd.records import (
     DENIAL_CODES,
-    FINAL_STATUSES,
     LOGIN_ERRORS,
+    NON_RETRYABLE_STATUSES,
     to_range_end,
     translate_error,
-    truncate_bound,
+    truncate_range_bound,
 )
-from danube_raft.node.etcd.service import BARRIER, NODE_USER, TIMEOUT_MS, Client
+from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, NODE_USER, READ_BARRIER, Client
 from danube_raft.node.etcd.watches import encoding
 from danube_raft.node.etcd.watches.starts import WatchStarts
 from danube_raft.wire.client import (
@@ -43,31 +43,35 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYT
 from danube_raft.wire.records import WireEvent
 from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchRangeOp
 
-RETRY_S = 0.2
+RESTART_DELAY_S = 0.2
 """Pause before a watch restarts."""
-FRAGMENT_BYTES: Final = 2 << 20
+MAX_FRAGMENT_BYTES: Final = 2 << 20
 """A fragment with several events is smaller than this, as in etcd with its default limit for requests."""
-CREDIT_BYTES: Final = WATCH_CREDIT_BYTES // 4
-NO_WATCH: Final = -1
-NO_PUT, NO_DELETE = 0, 1
+CREDIT_RETURN_THRESHOLD_BYTES: Final = WATCH_CREDIT_BYTES // 4
+NO_WATCH_ID: Final = -1
+FILTER_NO_PUT, FILTER_NO_DELETE = 0, 1
 """The filters. As in etcd, other numbers are ignored."""
 
 
 def rejection_fields(reason: str) -> dict[str, Any]:
     """The fields of the response that rejects a create request."""
-    return {"watch_id": NO_WATCH, "created": True, "canceled": True, "cancel_reason": reason}
+    return {"watch_id": NO_WATCH_ID, "created": True, "canceled": True, "cancel_reason": reason}
 
 
 def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
     """The node's operation for a create request, without a start revision."""
     filters = request.filters[:]
-    puts, deletes = NO_PUT not in filters, NO_DELETE not in filters
+    wants_puts, wants_deletes = FILTER_NO_PUT not in filters, FILTER_NO_DELETE not in filters
     start = request.key or b"\0"
     end = request.range_end or start + b"\0"
     if end == start + b"\0" and len(start) <= MAX_KEY_BYTES:
-        return WatchKeyOp(key=start, prev=request.prev_kv, puts=puts, deletes=deletes)
+        return WatchKeyOp(key=start, prev=request.prev_kv, puts=wants_puts, deletes=wants_deletes)
     return WatchRangeOp(
-        start=truncate_bound(start), end=to_range_end(end), prev=request.prev_kv, puts=puts, deletes=deletes
+        start=truncate_range_bound(start),
+        end=to_range_end(end),
+        prev=request.prev_kv,
+        puts=wants_puts,
+        deletes=wants_deletes,
     )
 
 
@@ -75,17 +79,17 @@ class WatchOwner(Protocol):
     """The Watch call that a watch belongs to. `WatchStream` implements and documents these members."""
 
     client: Client
-    starts: WatchStarts
-    by_id: dict[int, RangeWatch]
-    awaiting_credit: set[RangeWatch]
+    start_limiter: WatchStarts
+    watches_by_id: dict[int, RangeWatch]
+    watches_awaiting_credit: set[RangeWatch]
     has_unread_responses: bool
-    was_accepted: bool
+    were_credentials_accepted: bool
 
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
     def write(self, revision: int, *parts: bytes) -> None: ...
-    def respond(self) -> None: ...
+    def send_queued_responses(self) -> None: ...
     def remove(self, watch: RangeWatch) -> None: ...
-    def close_for_login(self, text: str) -> None: ...
+    def close_to_force_login(self, text: str) -> None: ...
 
 
 class RangeWatch:
@@ -93,7 +97,7 @@ class RangeWatch:
 
     def __init__(self, stream: WatchOwner, watch_id: int, request: Any) -> None:
         self.id = watch_id
-        self.id_part = encoding.encode_watch_id(watch_id)
+        self.encoded_id = encoding.encode_watch_id(watch_id)
         self.link = stream.client.link
         """The connection that carries its frames."""
         self.node_watch_id = 0
@@ -109,23 +113,23 @@ class RangeWatch:
         """No progress response may be below this revision, because the client would resume too early."""
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
-        self._is_fragmented = request.fragment
+        self._allows_fragments = request.fragment
         self._operation = _translate_watch(request)
         self._next_revision = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
-        self._opened_revision = 0
+        self._store_revision_at_open = 0
         """The store's revision in the first frame; 0: that frame has not arrived."""
         self._oldest_revision = 0
         """The oldest revision that the store had when the watch was opened. As in etcd, its events have no previous
         records, because those count as compacted. Kubernetes depends on that."""
         self._is_replaying = False
-        """Whether events up to `_opened_revision` may still arrive."""
+        """Whether events up to `_store_revision_at_open` may still arrive."""
         self._is_closed = False
-        self._has_caught_up = False
+        self._has_passed_barrier = False
         """Whether the node has passed a barrier since the create request, so that a denial is final."""
-        self._early_frames: list[WireReply] = []
+        self._frames_before_created: list[WireReply] = []
         """Frames that wait for `created`. The credit limits them."""
-        self._events: list[WireEvent] = []
+        self._unsent_events: list[WireEvent] = []
         """Events that have arrived and were not sent yet."""
         self._unreturned_credit = 0
         """Credit that has not been returned to the node yet."""
@@ -136,37 +140,37 @@ class RangeWatch:
     def start(self) -> None:
         """Queue the start or restart of the watch at the node."""
         self.is_starting = True
-        self._stream.starts.add(self._stream, self)
+        self._stream.start_limiter.add(self._stream, self)
 
     def _finish_start(self) -> None:
         self.is_starting = False
-        self._stream.starts.finish(self._stream, self)
+        self._stream.start_limiter.finish(self._stream, self)
 
     def send_start(self) -> None:
         """See Startable."""
         client = self._stream.client
         operation = self._operation._replace(from_revision=self._next_revision or None)
-        self._unreturned_credit = self._opened_revision = 0
+        self._unreturned_credit = self._store_revision_at_open = 0
         self.link = client.link.link_for_watch()
         self.node_watch_id = self.link.watch(client.user, operation.declaration.name, operation, self._receive)
 
-    def _catch_up(self) -> None:
+    def _restart_after_barrier(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
 
         def on_barrier(reply: WireReply) -> None:
             if reply[R_STATUS]:
                 self._restart_later()
             elif not self._is_closed:
-                self._has_caught_up = True
+                self._has_passed_barrier = True
                 self.start()
 
         self._stream.client.link.request(
             NODE_USER,
-            BARRIER.operation.declaration.name,
-            BARRIER.operation,
+            READ_BARRIER.operation.declaration.name,
+            READ_BARRIER.operation,
             on_barrier,
-            BARRIER.consistency,
-            TIMEOUT_MS,
+            READ_BARRIER.consistency,
+            NODE_REQUEST_TIMEOUT_MS,
         )
 
     def close(self) -> None:
@@ -185,7 +189,7 @@ class RangeWatch:
     def return_credit(self) -> None:
         """Return credit after the client has read all events. It is batched, because a request per frame would cost as
         much as the frame."""
-        if self._unreturned_credit >= CREDIT_BYTES:
+        if self._unreturned_credit >= CREDIT_RETURN_THRESHOLD_BYTES:
             credit, self._unreturned_credit = self._unreturned_credit, 0
             self._send_one_way(WatchCreditOp(watch=self.node_watch_id, credit_bytes=credit))
 
@@ -196,26 +200,26 @@ class RangeWatch:
     # ---------------------------------------------------------------- the response to the create request
 
     @property
-    def can_confirm(self) -> bool:
+    def can_send_created(self) -> bool:
         """Whether the response to the create request is known."""
-        return bool(self._early_frames) or self._is_closed
+        return bool(self._frames_before_created) or self._is_closed
 
-    def confirm(self) -> None:
+    def send_created(self) -> None:
         """Send the response to the create request, then the frames that have waited for it."""
-        early_frames, self._early_frames = self._early_frames, []
+        buffered_frames, self._frames_before_created = self._frames_before_created, []
         self.is_created = True
         if self._is_closed:
             self._stream.send(watch_id=self.id, created=True)
             return
-        first_frame = early_frames[0]
+        first_frame = buffered_frames[0]
         if reason := self._cancel_reason(first_frame):
             self._stream.remove(self)
             self._stream.send(**rejection_fields(reason))
             return
-        self._stream.was_accepted = True
-        self._stream.write(first_frame[R_REVISION], self.id_part, encoding.CREATED_RESPONSE)
-        for reply in early_frames:
-            self._process(reply)
+        self._stream.were_credentials_accepted = True
+        self._stream.write(first_frame[R_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
+        for reply in buffered_frames:
+            self._process_frame(reply)
 
     # ---------------------------------------------------------------- frames of the node
 
@@ -225,29 +229,33 @@ class RangeWatch:
         if reply[R_STATUS]:
             self._unregister()
             if self._needs_new_login(reply):
-                self._stream.close_for_login(translate_error(reply).text)
+                self._stream.close_to_force_login(translate_error(reply).text)
                 return
         if self.is_created:
-            self._process(reply)
-        elif reply[R_STATUS] in DENIAL_CODES and not self._early_frames and not self._has_caught_up:
-            self._catch_up()
-        elif not self._early_frames and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
+            self._process_frame(reply)
+        elif reply[R_STATUS] in DENIAL_CODES and not self._frames_before_created and not self._has_passed_barrier:
+            self._restart_after_barrier()
+        elif (
+            not self._frames_before_created
+            and reply[R_STATUS] not in (0, Compacted.code)
+            and not self._cancel_reason(reply)
+        ):
             self._restart_later()
         else:
-            self._early_frames.append(reply)
-            self._stream.respond()
+            self._frames_before_created.append(reply)
+            self._stream.send_queued_responses()
 
     def _needs_new_login(self, reply: WireReply) -> bool:
         """Whether the credentials of the call were valid, and no longer are."""
         return (
             reply[R_STATUS] == Unauthenticated.code
-            and self._stream.was_accepted
+            and self._stream.were_credentials_accepted
             and translate_error(reply).details in LOGIN_ERRORS
         )
 
-    def _process(self, reply: WireReply) -> None:
+    def _process_frame(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
-            self._fail(reply)
+            self._cancel_or_restart(reply)
         elif isinstance(frame := read_frame(reply[R_RESULT:]), EventsFrame):
             self._on_events(frame)
         else:
@@ -255,10 +263,10 @@ class RangeWatch:
 
     def _on_progress_mark(self, mark: ProgressFrame, store_revision: int) -> None:
         revision, compaction_revision = mark.revision, mark.compaction_revision
-        if not self._opened_revision:
-            self._opened_revision = store_revision
+        if not self._store_revision_at_open:
+            self._store_revision_at_open = store_revision
             self._oldest_revision = compaction_revision + 1 if compaction_revision < store_revision else 0
-        self._is_replaying = revision < self._opened_revision
+        self._is_replaying = revision < self._store_revision_at_open
         self._next_revision = max(self._next_revision, revision + 1)
         self._send_events(revision)
 
@@ -269,41 +277,47 @@ class RangeWatch:
         # the mark.
         if self._is_replaying:
             self._send_events(self._next_revision - 1)
-        self._events += frame.events
+        self._unsent_events += frame.events
         self._next_revision = frame.revision if frame.has_more else frame.revision + 1
         if not self._is_replaying:
             self._send_events(self._next_revision - 1)
         if self._stream.has_unread_responses:
-            self._stream.awaiting_credit.add(self)
+            self._stream.watches_awaiting_credit.add(self)
         else:
             self.return_credit()
 
     def can_report_progress(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
-        if self._events and event_revision(self._events[0]) <= revision:
+        if self._unsent_events and event_revision(self._unsent_events[0]) <= revision:
             return False
         return self.is_created and self.min_progress_revision <= revision
 
     def _send_events(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
-        events, self._events = self._events, []
+        events, self._unsent_events = self._unsent_events, []
         if events and event_revision(events[-1]) > revision:
-            count = bisect_right(events, revision, key=event_revision)
-            events, self._events = events[:count], events[count:]
+            complete_count = bisect_right(events, revision, key=event_revision)
+            events, self._unsent_events = events[:complete_count], events[complete_count:]
         if not events:
             return
         self.min_progress_revision, self.is_idle = revision, False
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
-        encoded = encoding.encode_events(events, oldest_revision)
-        is_split = self._is_fragmented and len(encoded) > FRAGMENT_BYTES - encoding.ENVELOPE_BYTES
-        for part in encoding.split_into_fragments(events, oldest_revision, FRAGMENT_BYTES) if is_split else (encoded,):
-            self._stream.write(revision, self.id_part, part)
+        encoded_events = encoding.encode_events(events, oldest_revision)
+        needs_fragments = (
+            self._allows_fragments and len(encoded_events) > MAX_FRAGMENT_BYTES - encoding.ENVELOPE_OVERHEAD_BYTES
+        )
+        for part in (
+            encoding.split_into_fragments(events, oldest_revision, MAX_FRAGMENT_BYTES)
+            if needs_fragments
+            else (encoded_events,)
+        ):
+            self._stream.write(revision, self.encoded_id, part)
 
-    def _fail(self, reply: WireReply) -> None:
+    def _cancel_or_restart(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
-        self._events = []
+        self._unsent_events = []
         if reply[R_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1
@@ -316,7 +330,7 @@ class RangeWatch:
 
     def _restart_later(self) -> None:
         if not self._is_closed:
-            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self.start)
+            self._retry_timer = asyncio.get_running_loop().call_later(RESTART_DELAY_S, self.start)
 
     def _cancel_reason(self, reply: WireReply) -> str:
         """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
@@ -326,4 +340,4 @@ class RangeWatch:
         if error.code in DENIAL_CODES:
             # Clients compare this with the text of the gRPC error in Go.
             return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.text}"
-        return error.text if error.status in FINAL_STATUSES else ""
+        return error.text if error.status in NON_RETRYABLE_STATUSES else ""

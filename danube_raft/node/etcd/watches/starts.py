@@ -27,56 +27,56 @@ class WatchStarts:
     """The starts on one link to the node, queued and in flight."""
 
     def __init__(self) -> None:
-        self._in_flight: set[Startable] = set()
-        self._queues: OrderedDict[object, OrderedDict[Startable, None]] = OrderedDict()
+        self._starting_watches: set[Startable] = set()
+        self._queues_by_call: OrderedDict[object, OrderedDict[Startable, None]] = OrderedDict()
         """By call, and never empty. The first call is next."""
         self.queued_count = 0
         """The number of watches in all queues."""
 
     def add(self, call: object, watch: Startable) -> None:
         """Start a watch now, or queue it if the window is full."""
-        if len(self._in_flight) < MAX_STARTS_IN_FLIGHT:
+        if len(self._starting_watches) < MAX_STARTS_IN_FLIGHT:
             self._send(watch)
             return
-        if call not in self._queues:
-            self._queues[call] = OrderedDict()
-        self._queues[call][watch] = None
+        if call not in self._queues_by_call:
+            self._queues_by_call[call] = OrderedDict()
+        self._queues_by_call[call][watch] = None
         self.queued_count += 1
 
     def drop_queue(self, call: object) -> None:
         """Forget the queued starts of a call that has ended."""
-        self.queued_count -= len(self._queues.pop(call, ()))
+        self.queued_count -= len(self._queues_by_call.pop(call, ()))
 
     def finish(self, call: object, watch: Startable) -> None:
         """Forget the start of this watch, if there is one, and send the next start."""
-        if watch in self._in_flight:
-            self._in_flight.remove(watch)
+        if watch in self._starting_watches:
+            self._starting_watches.remove(watch)
             self._send_next()
-        elif watch in self._queues.get(call, ()):
-            del self._queues[call][watch]
+        elif watch in self._queues_by_call.get(call, ()):
+            del self._queues_by_call[call][watch]
             self.queued_count -= 1
-            if not self._queues[call]:
-                del self._queues[call]
+            if not self._queues_by_call[call]:
+                del self._queues_by_call[call]
 
     def _send_next(self) -> None:
-        if self._queues:
-            call, queue = self._queues.popitem(last=False)
+        if self._queues_by_call:
+            call, queue = self._queues_by_call.popitem(last=False)
             watch, _ = queue.popitem(last=False)
             self.queued_count -= 1
             if queue:
-                self._queues[call] = queue
+                self._queues_by_call[call] = queue
             self._send(watch)
 
     def _send(self, watch: Startable) -> None:
-        self._in_flight.add(watch)
+        self._starting_watches.add(watch)
         watch.send_start()
 
 
-_BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
+_STARTS_BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
 
 
 def starts_for_link(link: object) -> WatchStarts:
     """The starts of all clients that share this link."""
-    if link not in _BY_LINK:
-        _BY_LINK[link] = WatchStarts()
-    return _BY_LINK[link]
+    if link not in _STARTS_BY_LINK:
+        _STARTS_BY_LINK[link] = WatchStarts()
+    return _STARTS_BY_LINK[link]
