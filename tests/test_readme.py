@@ -35,7 +35,7 @@ from ports import free_ports
 from real_cluster import ClusterNode, Guard
 
 from danube_raft import errors
-from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_MS
+from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_TIMEOUT_MS
 from danube_raft.wire import limits
 from scripts.reference.protocol import operations_table
 
@@ -308,7 +308,7 @@ def test_protocol_page_limits_match_code():
         f"strings of 1 to {limits.MAX_KEY_BYTES:,} bytes",
         f"at least every {limits.WATCH_SILENCE_MS // 1_000} s",
         f"later than {limits.WRITE_RETRY_MS // 60_000} minutes after its first attempt",
-        f"until {SESSION_IDLE_MS // 60_000} minutes after your last write",
+        f"until {SESSION_IDLE_TIMEOUT_MS // 60_000} minutes after your last write",
         f"only {limits.WRITE_SETTLED_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
         f"more than {limits.MAX_STEPS} conditions",
         f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",

@@ -54,15 +54,15 @@ FromKeyOption = Annotated[bool, typer.Option("--from-key", help="Match KEY and e
 def open_admin_store(settings: Settings, user: str = "", role: str = "") -> Iterator[MetadataStore]:
     """Open the store for a change of this user or role. If either does not exist, the command exits with NOT_FOUND."""
     from danube_raft.errors import InvalidArgument
-    from danube_raft.kv.accounts import NO_ROLE, NO_USER
+    from danube_raft.kv.accounts import NO_SUCH_ROLE, NO_SUCH_USER
 
     try:
         with settings.store() as store:
             yield store
     except InvalidArgument as error:
-        if error.details == NO_USER:
+        if error.details == NO_SUCH_USER:
             fail(f"user {escape_controls(user)} does not exist", NOT_FOUND)
-        if error.details == NO_ROLE:
+        if error.details == NO_SUCH_ROLE:
             fail(f"role {escape_controls(role)} does not exist", NOT_FOUND)
         raise
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from danube_raft.kv.record import OVERHEAD_BYTES
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
 
 from .plan import RestorePlan, is_too_large
 
@@ -37,7 +37,7 @@ def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits) -> lis
     """List the reasons why `plan` cannot be undone, assuming that no other client writes."""
     changes = plan.changes
     event_bytes = sum(
-        OVERHEAD_BYTES + len(change.key) + (0 if change.target is None else len(change.target.value))
+        RECORD_OVERHEAD_BYTES + len(change.key) + (0 if change.target is None else len(change.target.value))
         for change in changes
     )
     is_present = {

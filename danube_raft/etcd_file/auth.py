@@ -171,7 +171,9 @@ def _decode_permissions(role: str, data: bytes, unsupported_reasons: list[str]) 
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
             permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[access_type]))
     merged = list(_merge_permissions(permissions))
-    return tuple(_truncate_to_limit(merged, limits.MAX_PERMISSIONS, f"permissions {role_phrase}", unsupported_reasons))
+    return tuple(
+        _truncate_to_limit(merged, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {role_phrase}", unsupported_reasons)
+    )
 
 
 def _decode_account(

@@ -26,9 +26,9 @@ ROOT = "root"
 UNBOUNDED_END = b"\0"
 """The `range_end` of a permission that has no upper bound."""
 
-NO_USER = "no user"
+NO_SUCH_USER = "no user"
 USER_EXISTS = "user exists"
-NO_ROLE = "no role"
+NO_SUCH_ROLE = "no role"
 ROLE_EXISTS = "role exists"
 ROLE_NOT_GRANTED = "role not granted"
 PERMISSION_NOT_GRANTED = "permission not granted"
@@ -37,7 +37,7 @@ NO_ROOT_USER = "no root user"
 NO_ROOT_ROLE = "no root role"
 ROOT_REQUIRED = "root needed"
 MEMBER_EXPOSED = "exposed"
-LIMIT_REACHED = "too many accounts, roles or permissions"
+ACCOUNT_LIMIT_REACHED = "too many accounts, roles or permissions"
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
 
@@ -65,9 +65,9 @@ class Permission(NamedTuple):
 AffectedUsers = Iterable[str]
 
 
-def _require(condition: object, details: str) -> None:
+def _require(condition: object, error_details: str) -> None:
     if not condition:
-        raise InvalidArgument(details=details)
+        raise InvalidArgument(details=error_details)
 
 
 class Accounts:
@@ -87,11 +87,11 @@ class Accounts:
 
     def _get_account(self, name: str) -> Account:
         """Return the account of an existing user, or an empty account if the user has only a record."""
-        _require(name in self.by_name or name in self.users_with_record, NO_USER)
+        _require(name in self.by_name or name in self.users_with_record, NO_SUCH_USER)
         return self.by_name.get(name, Account())
 
     def _store_account(self, name: str, account: Account) -> AffectedUsers:
-        _require(name in self.by_name or len(self.by_name) < limits.MAX_ACCOUNTS, LIMIT_REACHED)
+        _require(name in self.by_name or len(self.by_name) < limits.MAX_ACCOUNTS, ACCOUNT_LIMIT_REACHED)
         self.by_name[name] = account
         self.revision += 1
         return (name,)
@@ -112,10 +112,10 @@ class Accounts:
 
     def _grant_role(self, name: str, role: str) -> AffectedUsers:
         account = self._get_account(name)
-        _require(role == ROOT or role in self.roles, NO_ROLE)
+        _require(role == ROOT or role in self.roles, NO_SUCH_ROLE)
         if role in account.roles:
             return ()
-        _require(len(account.roles) < limits.MAX_USER_ROLES, LIMIT_REACHED)
+        _require(len(account.roles) < limits.MAX_USER_ROLES, ACCOUNT_LIMIT_REACHED)
         return self._store_account(name, account._replace(roles=tuple(sorted((*account.roles, role)))))
 
     def _revoke_role(self, name: str, role: str) -> AffectedUsers:
@@ -126,7 +126,7 @@ class Accounts:
 
     def _add_role(self, role: str) -> AffectedUsers:
         _require(role not in self.roles, ROLE_EXISTS)
-        _require(len(self.roles) < limits.MAX_ROLES, LIMIT_REACHED)
+        _require(len(self.roles) < limits.MAX_ROLES, ACCOUNT_LIMIT_REACHED)
         return self._store_role(role, ())
 
     def _store_role(self, role: str, permissions: Iterable[Permission]) -> AffectedUsers:
@@ -136,27 +136,27 @@ class Accounts:
 
     def _remove_role(self, role: str) -> AffectedUsers:
         _require(not (self.is_enabled and role == ROOT), ROOT_REQUIRED)
-        _require(role in self.roles, NO_ROLE)
-        names = self._store_role(role, ())
+        _require(role in self.roles, NO_SUCH_ROLE)
+        affected_users = self._store_role(role, ())
         del self.roles[role]
-        for name in names:
+        for name in affected_users:
             self.by_name[name] = _without_role(self.by_name[name], role)
-        return names
+        return affected_users
 
-    def _other_permissions(self, role: str, key: bytes, range_end: bytes) -> list[Permission]:
-        _require(role in self.roles, NO_ROLE)
+    def _permissions_except_range(self, role: str, key: bytes, range_end: bytes) -> list[Permission]:
+        _require(role in self.roles, NO_SUCH_ROLE)
         return [
             permission for permission in self.roles[role] if (permission.key, permission.range_end) != (key, range_end)
         ]
 
     def _grant_permission(self, role: str, key: bytes, range_end: bytes, access: str) -> AffectedUsers:
         _require(key and (range_end in (b"", UNBOUNDED_END) or key < range_end), EMPTY_RANGE)
-        other_permissions = self._other_permissions(role, key, range_end)
-        _require(len(other_permissions) < limits.MAX_PERMISSIONS, LIMIT_REACHED)
+        other_permissions = self._permissions_except_range(role, key, range_end)
+        _require(len(other_permissions) < limits.MAX_PERMISSIONS_PER_ROLE, ACCOUNT_LIMIT_REACHED)
         return self._store_role(role, (*other_permissions, Permission(key, range_end, access)))
 
     def _revoke_permission(self, role: str, key: bytes, range_end: bytes) -> AffectedUsers:
-        other_permissions = self._other_permissions(role, key, range_end)
+        other_permissions = self._permissions_except_range(role, key, range_end)
         _require(len(other_permissions) < len(self.roles[role]), PERMISSION_NOT_GRANTED)
         return self._store_role(role, other_permissions)
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from danube_raft.errors import InvalidArgument, Rejected
 from danube_raft.kv.limits import MAX_ALARMS
-from danube_raft.kv.results import ALARM, TOO_MANY_ALARMS
+from danube_raft.kv.results import ALARM_ACTIVE, TOO_MANY_ALARMS
 from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
 from danube_raft.wire.declarations import Declaration
 
@@ -54,4 +54,4 @@ class Alarms:
     def check_operation(self, declaration: Declaration) -> None:
         """Raise Rejected if the alarm `corrupt` blocks this operation."""
         if self._is_corrupt and declaration.writes_data:
-            raise Rejected(details=ALARM)
+            raise Rejected(details=ALARM_ACTIVE)

@@ -19,7 +19,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.spans import Span
 from danube_raft.wire.records import KEY, VERSION
 
-EVENTS_PER_KEY = 10
+EVENT_CHECKS_PER_KEY_LOOKUP = 10
 """Checking this many events takes about as long as looking up one key at a past revision."""
 
 
@@ -32,19 +32,19 @@ def count_keys_at(history: History, span: Span, revision: int, max_keys: int) ->
     current_count = history.count(start, end)
     if revision == history.revision:
         return current_count, 0
-    first_position = history.event_position(revision + 1)
-    event_work = (len(history.events) - first_position) // EVENTS_PER_KEY
-    scan_limit, work_units = min(event_work, max_keys), 0
-    if current_count < scan_limit:
-        keys = list(islice(history.retained_keys(start, end), scan_limit + 1))
+    first_event_position = history.event_position(revision + 1)
+    event_scan_cost = (len(history.events) - first_event_position) // EVENT_CHECKS_PER_KEY_LOOKUP
+    max_scanned_keys, work_units = min(event_scan_cost, max_keys), 0
+    if current_count < max_scanned_keys:
+        keys = list(islice(history.retained_keys(start, end), max_scanned_keys + 1))
         work_units = len(keys)
-        if work_units <= scan_limit:
+        if work_units <= max_scanned_keys:
             return sum(history.record_at(key, revision) is not None for key in keys), work_units
-    if event_work > max_keys:
+    if event_scan_cost > max_keys:
         return None, work_units
-    versions = [
+    version_numbers = [
         event[VERSION]
-        for event in history.events[first_position:]
+        for event in history.events[first_event_position:]
         if event[VERSION] <= 1 and start <= event[KEY] and (end is None or event[KEY] < end)
     ]
-    return current_count - versions.count(1) + versions.count(0), work_units + event_work
+    return current_count - version_numbers.count(1) + version_numbers.count(0), work_units + event_scan_cost

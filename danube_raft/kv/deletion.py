@@ -61,20 +61,22 @@ def next_delete_chunk(
 
     key = last_key = first_key_from(prefix)
     steps: list[WireStep] = []
-    remaining_keys = max_keys
-    while key is not None and remaining_keys > 0 and len(steps) < MAX_STEPS:
-        subprefix = _shortest_prefix(history, reserved, key, len(prefix) + 1, remaining_keys)
+    remaining_key_budget = max_keys
+    while key is not None and remaining_key_budget > 0 and len(steps) < MAX_STEPS:
+        subprefix = _shortest_prefix(history, reserved, key, len(prefix) + 1, remaining_key_budget)
         if subprefix is None:
             steps.append(DeleteOp(key).to_step(0))
-            remaining_keys -= 1
+            remaining_key_budget -= 1
             last_key = key
             key = first_key_from(next_key(key))
         else:
             steps.append(DeletePrefixOp(subprefix).to_step())
-            end = prefix_end(subprefix)
-            remaining_keys -= reserved.count_unreserved(history, subprefix, end)
-            last_key = next(key for key in history.keys(subprefix, end, True) if not reserved.covers(history, key))
-            key = None if end is None else first_key_from(end)
+            subprefix_end = prefix_end(subprefix)
+            remaining_key_budget -= reserved.count_unreserved(history, subprefix, subprefix_end)
+            last_key = next(
+                key for key in history.keys(subprefix, subprefix_end, True) if not reserved.covers(history, key)
+            )
+            key = None if subprefix_end is None else first_key_from(subprefix_end)
     assert last_key is not None, "the prefix must contain a key"
     create_revision = history.records[last_key][CREATE_REVISION]
     return short_condition(field="create_revision", key=last_key, expected=create_revision), tuple(steps)
@@ -95,9 +97,9 @@ def _shortest_prefix(
         return None
     max_length = len(key)
     while min_length < max_length:
-        middle = (min_length + max_length) // 2
-        if is_within_limit(key[:middle]):
-            max_length = middle
+        middle_length = (min_length + max_length) // 2
+        if is_within_limit(key[:middle_length]):
+            max_length = middle_length
         else:
-            min_length = middle + 1
+            min_length = middle_length + 1
     return key[:max_length]

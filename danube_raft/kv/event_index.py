@@ -3,13 +3,13 @@
 After a failover, thousands of watches resume from about the same revision. Without the index, each of them would scan
 all later events.
 
-The event list is divided into runs of `RUN_EVENTS`. A run is sorted by key when a reader first needs it, and is cached
-until its events are compacted. Writes therefore never pay for the index, and a lookup costs two binary searches per run
-and span.
+The event list is divided into runs of `EVENTS_PER_RUN`. A run is sorted by key when a reader first needs it, and is
+cached until its events are compacted. Writes therefore never pay for the index, and a lookup costs two binary searches
+per run and span.
 
 Events are numbered from the creation of the index, because compaction shifts their position in the list:
 
-    number = position + dropped_count;   run = number // RUN_EVENTS
+    number = position + dropped_count;   run = number // EVENTS_PER_RUN
 
 The index belongs to one node, and is not part of the replicated state.
 """
@@ -26,22 +26,22 @@ from danube_raft.kv.prefixes import normalize_key
 from danube_raft.kv.spans import Span
 from danube_raft.wire.records import KEY
 
-RUN_EVENTS = 2_048
+EVENTS_PER_RUN = 2_048
 """Sorting a run takes about a millisecond.
 
 The newest run is sorted again when a reader needs events that were added to it.
 """
 
 
-class _Run(NamedTuple):
+class _SortedRun(NamedTuple):
     """The events with numbers in [first, end)."""
 
-    first: int
-    end: int
+    first_event_number: int
+    end_event_number: int
     keys: list[str]
     """Sorted keys, normalized with `normalize_key`."""
-    offsets: Sequence[int]
-    """For each key, the number of its event minus `first`."""
+    event_offsets: Sequence[int]
+    """For each key, the number of its event minus `first_event_number`."""
 
 
 class EventIndex:
@@ -49,42 +49,55 @@ class EventIndex:
 
     def __init__(self, history: History) -> None:
         self.history = history
-        self._dropped_count = 0
-        self._runs: dict[int, _Run] = {}
+        self._compacted_event_count = 0
+        self._sorted_runs: dict[int, _SortedRun] = {}
 
     def drop_oldest(self, count: int) -> None:
         """Drop the oldest `count` events, which are about to be compacted."""
-        for run_number in range(self._dropped_count // RUN_EVENTS, (self._dropped_count + count) // RUN_EVENTS):
-            self._runs.pop(run_number, None)
-        self._dropped_count += count
+        for run_number in range(
+            self._compacted_event_count // EVENTS_PER_RUN, (self._compacted_event_count + count) // EVENTS_PER_RUN
+        ):
+            self._sorted_runs.pop(run_number, None)
+        self._compacted_event_count += count
 
-    def find(self, spans: Sequence[Span], start: int, stop: int) -> tuple[list[int], int, int]:
-        """Find the events in disjoint spans, from position `start` to `stop` or the end of the run if that is earlier.
+    def find(self, spans: Sequence[Span], start_position: int, stop_position: int) -> tuple[list[int], int, int]:
+        """Find the events in disjoint spans, from `start_position` to `stop_position`, within one run.
 
         Returns their sorted positions, the position at which the search ended, and the work done, in events.
         """
-        dropped_count = self._dropped_count
-        run_number = (start + dropped_count) // RUN_EVENTS
-        stop = min(stop, (run_number + 1) * RUN_EVENTS - dropped_count)
-        run, work_units = self._runs.get(run_number), len(spans)
-        if run is None or run.end < stop + dropped_count:
-            run = self._runs[run_number] = self._build_run(run_number)
+        compacted_event_count = self._compacted_event_count
+        run_number = (start_position + compacted_event_count) // EVENTS_PER_RUN
+        stop_position = min(stop_position, (run_number + 1) * EVENTS_PER_RUN - compacted_event_count)
+        run, work_units = self._sorted_runs.get(run_number), len(spans)
+        if run is None or run.end_event_number < stop_position + compacted_event_count:
+            run = self._sorted_runs[run_number] = self._build_run(run_number)
             work_units += len(run.keys)
         offsets: list[int] = []
-        for low, high in spans:
-            first = bisect_left(run.keys, normalize_key(low))
-            last = len(run.keys) if high is None else bisect_left(run.keys, normalize_key(high), first)
-            offsets += run.offsets[first:last]
+        for span_start, span_end in spans:
+            first_match = bisect_left(run.keys, normalize_key(span_start))
+            end_match = (
+                len(run.keys) if span_end is None else bisect_left(run.keys, normalize_key(span_end), first_match)
+            )
+            offsets += run.event_offsets[first_match:end_match]
         if not offsets:
-            return [], stop, work_units
-        base = run.first - dropped_count
-        positions = [base + offset for offset in sorted(offsets) if start <= base + offset < stop]
-        return positions, stop, work_units + len(offsets)
+            return [], stop_position, work_units
+        run_position = run.first_event_number - compacted_event_count
+        positions = [
+            run_position + offset
+            for offset in sorted(offsets)
+            if start_position <= run_position + offset < stop_position
+        ]
+        return positions, stop_position, work_units + len(offsets)
 
-    def _build_run(self, run_number: int) -> _Run:
-        start = max(0, run_number * RUN_EVENTS - self._dropped_count)
-        events = self.history.events[start : (run_number + 1) * RUN_EVENTS - self._dropped_count]
+    def _build_run(self, run_number: int) -> _SortedRun:
+        start_position = max(0, run_number * EVENTS_PER_RUN - self._compacted_event_count)
+        events = self.history.events[start_position : (run_number + 1) * EVENTS_PER_RUN - self._compacted_event_count]
         keys = [normalize_key(event[KEY]) for event in events]
-        order = sorted(range(len(keys)), key=keys.__getitem__)
-        first = start + self._dropped_count
-        return _Run(first, first + len(keys), [keys[offset] for offset in order], array("H", order))
+        offsets_in_key_order = sorted(range(len(keys)), key=keys.__getitem__)
+        first_event_number = start_position + self._compacted_event_count
+        return _SortedRun(
+            first_event_number,
+            first_event_number + len(keys),
+            [keys[offset] for offset in offsets_in_key_order],
+            array("H", offsets_in_key_order),
+        )

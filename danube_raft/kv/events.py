@@ -28,7 +28,7 @@ from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, VALUE
 
 MAX_SCANNED_EVENTS = 50_000
 """Maximum number of past events that one call visits. The next call resumes after them."""
-UNINDEXED_EVENTS = 128
+MAX_LINEAR_SCAN_EVENTS = 128
 """A reader that lags by at most this many events visits them all, which is cheaper than sorting the newest run."""
 
 WireEvent: TypeAlias = tuple[int, Record, Record | None]
@@ -62,7 +62,7 @@ class ScanResult(NamedTuple):
     events: list[WireEvent]
     next_position: int
     """Position in the history's event list at which to resume."""
-    is_split: bool
+    is_revision_split: bool
     """Whether the revision of the last event continues at that position."""
     work_units: int
     """The number of events that were visited."""
@@ -71,7 +71,7 @@ class ScanResult(NamedTuple):
 class Selection:
     """Selects events by key prefix and options. `prefixes` are sorted, and no key matches two of them."""
 
-    __slots__ = ("is_text", "options", "prefixes")
+    __slots__ = ("has_only_text_prefixes", "options", "prefixes")
 
     def __init__(self, prefixes: AnyKey | tuple[AnyKey, ...], options: EventOptions = DEFAULT_OPTIONS) -> None:
         disjoint_prefixes: list[AnyKey] = []
@@ -79,7 +79,7 @@ class Selection:
             if not disjoint_prefixes or not has_prefix(prefix, disjoint_prefixes[-1]):
                 disjoint_prefixes.append(prefix)
         self.prefixes = tuple(disjoint_prefixes)
-        self.is_text = all(isinstance(prefix, str) for prefix in disjoint_prefixes)
+        self.has_only_text_prefixes = all(isinstance(prefix, str) for prefix in disjoint_prefixes)
         self.options = options
 
     def passes_filters(self, history: History, event: Record) -> bool:
@@ -98,7 +98,7 @@ class Selection:
 
     def covers(self, key: AnyKey) -> bool:
         """Whether the key starts with one of the prefixes."""
-        if self.is_text and isinstance(key, str):
+        if self.has_only_text_prefixes and isinstance(key, str):
             return key.startswith(self.prefixes)  # type: ignore[arg-type]  # all of them are strings
         return has_prefix(key, self.prefixes)
 
@@ -111,19 +111,19 @@ class Selection:
     def to_wire_event(self, history: History, event: Record) -> WireEvent:
         """Convert an event to a wire event, before compaction can drop its previous version."""
         kind = DELETE_EVENT if event[VALUE] is None else PUT_EVENT
-        previous = history.previous_version(event) if self.options.prev else None
+        previous_record = history.previous_version(event) if self.options.prev else None
         if self.options.keys_only:
             event = without_value(event)
-            previous = None if previous is None else without_value(previous)
+            previous_record = None if previous_record is None else without_value(previous_record)
         elif not event[VALUE]:
             event = client_view(history, event)
-        return kind, event, previous
+        return kind, event, previous_record
 
 
 def event_bytes(event: records.WireEvent) -> int:
     """Upper bound of the size of the event in a message."""
-    _, record, previous = event
-    return wire_bytes(record) if previous is None else wire_bytes(record) + wire_bytes(previous)
+    _, record, previous_record = event
+    return wire_bytes(record) if previous_record is None else wire_bytes(record) + wire_bytes(previous_record)
 
 
 def event_revision(event: records.WireEvent) -> int:
@@ -148,44 +148,44 @@ def pack_frame(events: list[WireEvent], has_more: bool) -> bytes:
     return codec.pack((FRAME_EVENTS, events, event_revision(events[-1]), has_more))[1:]
 
 
-def scan(index: EventIndex, selection: Selection, position: int, budget: int, max_bytes: int) -> ScanResult:
+def scan(event_index: EventIndex, selection: Selection, position: int, work_budget: int, max_bytes: int) -> ScanResult:
     """Return the selected events from position `position` in the history's event list, up to the size of one frame.
 
-    Visits about `budget` events, and then the rest of the revision that it has reached.
+    Visits about `work_budget` events, and then the rest of the revision that it has reached.
     """
-    history, matches = index.history, selection.matches
+    history, is_selected = event_index.history, selection.matches
     events = history.events
     selected_events: list[WireEvent] = []
-    stop, work_units = len(events), 0
-    spans = selection.spans() if stop - position > UNINDEXED_EVENTS else []
-    candidates: Sequence[int]
-    while position < stop:
-        if stop - position > UNINDEXED_EVENTS:
-            candidates, position, cost = index.find(spans, position, stop)
+    stop_position, work_units = len(events), 0
+    spans = selection.spans() if stop_position - position > MAX_LINEAR_SCAN_EVENTS else []
+    candidate_positions: Sequence[int]
+    while position < stop_position:
+        if stop_position - position > MAX_LINEAR_SCAN_EVENTS:
+            candidate_positions, position, step_work_units = event_index.find(spans, position, stop_position)
         else:
-            cost = min(stop - position, max(budget, 1))
-            candidates, position = range(position, position + cost), position + cost
-        work_units += cost
-        for candidate in candidates:
-            event = events[candidate]
-            if matches(history, event):
+            step_work_units = min(stop_position - position, max(work_budget, 1))
+            candidate_positions, position = range(position, position + step_work_units), position + step_work_units
+        work_units += step_work_units
+        for candidate_position in candidate_positions:
+            event = events[candidate_position]
+            if is_selected(history, event):
                 wire_event = selection.to_wire_event(history, event)
                 max_bytes -= event_bytes(wire_event)
                 if selected_events and max_bytes < 0:
                     return ScanResult(
                         selected_events,
-                        candidate,
+                        candidate_position,
                         event_revision(selected_events[-1]) == event[MOD_REVISION],
                         work_units,
                     )
                 selected_events.append(wire_event)
-        if work_units >= budget:
-            stop = history.event_position(events[position - 1][MOD_REVISION] + 1)
+        if work_units >= work_budget:
+            stop_position = history.event_position(events[position - 1][MOD_REVISION] + 1)
     return ScanResult(selected_events, position, False, work_units)
 
 
 def poll(
-    index: EventIndex, selection: Selection, after_revision: int, max_bytes: int
+    event_index: EventIndex, selection: Selection, after_revision: int, max_bytes: int
 ) -> tuple[list[WireEvent], int, bool, int]:
     """Return the events after a revision, in whole revisions.
 
@@ -193,13 +193,15 @@ def poll(
     A revision is never split, however large it is. If the store has nothing after `after_revision` yet, there are no
     events, and the next poll uses the same revision. Raises Compacted.
     """
-    history = index.history
+    history = event_index.history
     check_events_retained(history, selection.options, after_revision)
     if after_revision >= history.revision:
         return [], after_revision, False, 0
-    start = history.event_position(after_revision + 1)
-    selected_events, position, is_split, work_units = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
-    if is_split:
+    start_position = history.event_position(after_revision + 1)
+    selected_events, position, is_revision_split, work_units = scan(
+        event_index, selection, start_position, MAX_SCANNED_EVENTS, max_bytes
+    )
+    if is_revision_split:
         position = _align_to_revision(history, selection, selected_events, position)
     if position == len(history.events):
         return selected_events, history.revision, False, work_units
@@ -216,10 +218,10 @@ def _align_to_revision(history: History, selection: Selection, selected_events: 
         while event_revision(selected_events[-1]) == revision:
             selected_events.pop()
         return history.event_position(revision)
-    end = history.event_position(revision + 1)
-    remaining_events = [event for event in history.events[position:end] if selection.matches(history, event)]
+    end_position = history.event_position(revision + 1)
+    remaining_events = [event for event in history.events[position:end_position] if selection.matches(history, event)]
     selected_events.extend(selection.to_wire_event(history, event) for event in remaining_events)
-    return end
+    return end_position
 
 
 def check_events_retained(history: History, options: EventOptions, after_revision: int) -> None:

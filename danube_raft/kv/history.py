@@ -29,41 +29,41 @@ from typing import Any
 from danube_raft.errors import Compacted, FutureRevision
 from danube_raft.kv.gc_tuning import GcTrackedDict
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import OVERHEAD_BYTES, Record, record_cost, tombstone
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES, Record, record_state_bytes, tombstone
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 
-_key = itemgetter(KEY)
-_mod_revision = itemgetter(MOD_REVISION)
-_value = itemgetter(VALUE)
+_get_key = itemgetter(KEY)
+_get_mod_revision = itemgetter(MOD_REVISION)
+_get_value = itemgetter(VALUE)
 
 PROGRESS_INTERVAL_KEYS = 1_000
 """Deleting or compacting millions of keys takes seconds. The keys are processed in chunks of this size, which fit in
 the CPU cache, and progress is reported after each chunk."""
-MAX_COMPACTED_EVENTS = 10_000
+MAX_EVENTS_PER_COMPACTION = 10_000
 """Maximum events that one automatic compaction drops, unless they share a revision. Other writes wait while it runs."""
-OVERSIZE_FACTOR = 4
+OVERSIZED_REVISION_FACTOR = 4
 """A single revision is compacted if it exceeds the history limits by this factor. Otherwise a transaction that deletes
 everything in a full store would leave it full."""
 
 
-def _total_cost(versions: Collection[Record]) -> int:
-    """Return the sum of `record.record_cost`, without a function call per record."""
-    values = filter(None, map(_value, versions))
-    return OVERHEAD_BYTES * len(versions) + sum(map(len, map(_key, versions))) + sum(map(len, values))
+def _total_state_bytes(versions: Collection[Record]) -> int:
+    """Return the sum of `record.record_state_bytes`, without a function call per record."""
+    values = filter(None, map(_get_value, versions))
+    return RECORD_OVERHEAD_BYTES * len(versions) + sum(map(len, map(_get_key, versions))) + sum(map(len, values))
 
 
-def _chain_position(chain: list[Record], version: Record) -> int:
-    return bisect_left(chain, version[MOD_REVISION], key=_mod_revision)
+def _position_in_chain(chain: list[Record], version: Record) -> int:
+    return bisect_left(chain, version[MOD_REVISION], key=_get_mod_revision)
 
 
 class History:
     """The versions of all keys. Only `put` and `delete` change keys. Callers must treat the data as read-only."""
 
     __slots__ = (
+        "_cached_oldest_revision_stats",
         "_deleted_keys",
         "_live_keys",
-        "_oldest_stats",
         "before_compaction",
         "chains",
         "compaction_revision",
@@ -83,16 +83,16 @@ class History:
         self.chains: dict[AnyKey, list[Record]] = GcTrackedDict()
         self.events: list[Record] = []
         self.event_bytes = 0
-        """Size of all events, as `record.record_cost` counts it."""
+        """Size of all events, as `record.record_state_bytes` counts it."""
         self.state_bytes = 0
-        """Size of all retained versions, as `record.record_cost` counts it. Each version counts once."""
+        """Size of all retained versions, as `record.record_state_bytes` counts it. Each version counts once."""
         self.gap_revision = 0
         """Versions that reads below this revision need may be missing. Only an etcd import leaves such a gap."""
         self.before_compaction: Callable[[int], None] | None = None
         """Called with the target revision before a compaction, so that watches can take their events first."""
         self.report_progress: Callable[[], None] = lambda: None
         """Called periodically during a long change, so that the supervisor does not consider the process stuck."""
-        self._oldest_stats = (0, 0, 0)
+        self._cached_oldest_revision_stats = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
         self._live_keys = KeyIndex()
         self._deleted_keys = KeyIndex()
@@ -119,9 +119,9 @@ class History:
         history.records = records
         history.chains = chains
         history.events = events
-        history.event_bytes = _total_cost(events)
-        history.state_bytes = _total_cost(records.values())
-        history.state_bytes += sum(sum(map(record_cost, chain)) for chain in chains.values())
+        history.event_bytes = _total_state_bytes(events)
+        history.state_bytes = _total_state_bytes(records.values())
+        history.state_bytes += sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
         history.gap_revision = gap_revision
@@ -132,24 +132,24 @@ class History:
 
     # ---------------------------------------------------------------- changes
 
-    def put(self, old: Record | None, record: Record) -> None:
-        """Make `record` the current version of its key. `old` is the version that it replaces, or None."""
+    def put(self, old_record: Record | None, record: Record) -> None:
+        """Make `record` the current version of its key. `old_record` is the version that it replaces, or None."""
         key, value, _, revision, _, _, _ = record
         assert value is not None
         chain = self.chains.get(key)
-        if old is None:
+        if old_record is None:
             if chain is not None:
                 self._deleted_keys.remove(key)
             self._live_keys.add(key)
         elif chain is None:
-            self.chains[key] = [old]
+            self.chains[key] = [old_record]
         else:
-            chain.append(old)
+            chain.append(old_record)
         self.records[key] = record
         self.events.append(record)
-        size = OVERHEAD_BYTES + len(key) + len(value)
-        self.event_bytes += size
-        self.state_bytes += size
+        record_bytes = RECORD_OVERHEAD_BYTES + len(key) + len(value)
+        self.event_bytes += record_bytes
+        self.state_bytes += record_bytes
         self.revision = revision
 
     def delete(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
@@ -157,10 +157,10 @@ class History:
         if not keys:
             return []
         old_records: list[Record] = []
-        for start in range(0, len(keys), PROGRESS_INTERVAL_KEYS):
-            if start:
+        for chunk_start in range(0, len(keys), PROGRESS_INTERVAL_KEYS):
+            if chunk_start:
                 self.report_progress()
-            old_records += self._write_tombstones(keys[start : start + PROGRESS_INTERVAL_KEYS], revision)
+            old_records += self._write_tombstones(keys[chunk_start : chunk_start + PROGRESS_INTERVAL_KEYS], revision)
         self._live_keys.remove_sorted(keys)
         self._deleted_keys.add_sorted(keys)
         self.revision = revision
@@ -170,16 +170,16 @@ class History:
         """Replace these keys with tombstones. There may be many, so the work is mostly done in built-in loops."""
         old_records = list(map(self.records.pop, keys))
         tombstones = [tombstone(key, revision) for key in keys]
-        versions = [[old, new] for old, new in zip(old_records, tombstones, strict=True)]
+        versions = [[old_record, new_version] for old_record, new_version in zip(old_records, tombstones, strict=True)]
         chains = list(map(self.chains.setdefault, keys, versions))
         if any(map(is_not, chains, versions)):
-            for chain, new in zip(chains, versions, strict=True):
-                if chain is not new:
-                    chain += new
+            for chain, new_version in zip(chains, versions, strict=True):
+                if chain is not new_version:
+                    chain += new_version
         self.events += tombstones
-        size = OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
-        self.event_bytes += size
-        self.state_bytes += size
+        tombstone_bytes = RECORD_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
+        self.event_bytes += tombstone_bytes
+        self.state_bytes += tombstone_bytes
         return old_records
 
     # ---------------------------------------------------------------- compaction
@@ -188,36 +188,38 @@ class History:
         """Return the next revision to compact to, towards `max_events` and `max_bytes`, or None if none is due.
 
         Compaction is due when a limit is exceeded by a quarter, which amortizes its cost. If the cut would fall inside
-        a revision, that whole revision is retained, unless it alone exceeds a limit by the factor `OVERSIZE_FACTOR`.
+        a revision, that whole revision is retained, unless it alone exceeds a limit by the factor
+        `OVERSIZED_REVISION_FACTOR`.
         """
         events = self.events
         excess_events, excess_bytes = len(events) - max_events, self.event_bytes - max_bytes
         if excess_events * 4 <= max_events and excess_bytes * 4 <= max_bytes:
             return None
-        oldest_revision, drop_count, size = self._oldest_revision_stats()
+        oldest_revision, drop_count, dropped_bytes = self._oldest_revision_stats()
         if drop_count == len(events) or (
-            drop_count > excess_events and size - record_cost(events[drop_count - 1]) >= excess_bytes
+            drop_count > excess_events and dropped_bytes - record_state_bytes(events[drop_count - 1]) >= excess_bytes
         ):
             return (
                 oldest_revision
-                if drop_count > OVERSIZE_FACTOR * max_events or size > OVERSIZE_FACTOR * max_bytes
+                if drop_count > OVERSIZED_REVISION_FACTOR * max_events
+                or dropped_bytes > OVERSIZED_REVISION_FACTOR * max_bytes
                 else None
             )
-        while drop_count < min(MAX_COMPACTED_EVENTS, len(events) - 1) and (
-            drop_count < excess_events or size < excess_bytes
+        while drop_count < min(MAX_EVENTS_PER_COMPACTION, len(events) - 1) and (
+            drop_count < excess_events or dropped_bytes < excess_bytes
         ):
-            size += record_cost(events[drop_count])
+            dropped_bytes += record_state_bytes(events[drop_count])
             drop_count += 1
         return events[drop_count][MOD_REVISION] - 1
 
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
-        """Return `_oldest_stats`, which is cached because a large revision can remain the oldest for a long time."""
+        """Return the oldest revision's statistics, cached because a large revision can stay the oldest for long."""
         revision = self.events[0][MOD_REVISION]
-        cached_revision, _, _ = self._oldest_stats
+        cached_revision, _, _ = self._cached_oldest_revision_stats
         if cached_revision != revision:
             event_count = self.event_position(revision + 1)
-            self._oldest_stats = revision, event_count, _total_cost(self.events[:event_count])
-        return self._oldest_stats
+            self._cached_oldest_revision_stats = revision, event_count, _total_state_bytes(self.events[:event_count])
+        return self._cached_oldest_revision_stats
 
     def compact(self, revision: int) -> None:
         """Drop the events up to `revision`, and the versions that only reads below `revision` could return."""
@@ -225,14 +227,16 @@ class History:
         if self.before_compaction is not None:
             self.before_compaction(revision)
         drop_count = self.event_position(revision + 1)
-        forgotten_keys: list[AnyKey] = []
-        for start in range(0, drop_count, PROGRESS_INTERVAL_KEYS):
-            if start:
+        purged_keys: list[AnyKey] = []
+        for chunk_start in range(0, drop_count, PROGRESS_INTERVAL_KEYS):
+            if chunk_start:
                 self.report_progress()
-            self._trim_chains(self.events[start : min(drop_count, start + PROGRESS_INTERVAL_KEYS)], forgotten_keys)
+            self._trim_chains(
+                self.events[chunk_start : min(drop_count, chunk_start + PROGRESS_INTERVAL_KEYS)], purged_keys
+            )
         del self.events[:drop_count]
         self.compaction_revision = revision
-        self._deleted_keys.remove_sorted(sorted(forgotten_keys))
+        self._deleted_keys.remove_sorted(sorted(purged_keys))
 
     def shrink_tables(self) -> None:
         """Reallocate the hash tables at their current size, because a dict does not shrink when keys are removed."""
@@ -242,16 +246,16 @@ class History:
             table.clear()
             table.update(items)
 
-    def _trim_chains(self, dropped_events: list[Record], forgotten_keys: list[AnyKey]) -> None:
-        """Drop the versions that these events superseded. Adds keys with no version left to `forgotten_keys`.
+    def _trim_chains(self, dropped_events: list[Record], purged_keys: list[AnyKey]) -> None:
+        """Drop the versions that these events superseded. Adds keys with no version left to `purged_keys`.
 
         This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
         """
         chains = self.chains
-        self.event_bytes -= _total_cost(dropped_events)
+        self.event_bytes -= _total_state_bytes(dropped_events)
         freed_versions: list[Record] = []
         # Each key is trimmed once, regardless of how many events it has.
-        for key, version in dict(zip(map(_key, dropped_events), dropped_events, strict=True)).items():
+        for key, version in dict(zip(map(_get_key, dropped_events), dropped_events, strict=True)).items():
             chain = chains.get(key)
             if chain is None:
                 continue
@@ -266,17 +270,24 @@ class History:
             else:
                 freed_versions += chains.pop(key)
                 if key not in self.records:
-                    forgotten_keys.append(key)
-        self.state_bytes -= _total_cost(freed_versions)
+                    purged_keys.append(key)
+        self.state_bytes -= _total_state_bytes(freed_versions)
 
-    def _count_superseded(self, chain: list[Record], newest: Record) -> int:
-        """Return how many versions of `chain` to drop. `newest` is the key's version at the compaction revision."""
-        if newest[VALUE] is None:
+    def _count_superseded(self, chain: list[Record], version_at_compaction: Record) -> int:
+        """Return how many versions of `chain` to drop.
+
+        `version_at_compaction` is the key's version at the compaction revision.
+        """
+        if version_at_compaction[VALUE] is None:
             # The tombstone is dropped too, because a read that finds no version has the same result.
-            return 1 + _chain_position(chain, newest)
-        if newest is chain[0]:
+            return 1 + _position_in_chain(chain, version_at_compaction)
+        if version_at_compaction is chain[0]:
             return 0
-        return len(chain) if newest is self.records.get(newest[KEY]) else _chain_position(chain, newest)
+        return (
+            len(chain)
+            if version_at_compaction is self.records.get(version_at_compaction[KEY])
+            else _position_in_chain(chain, version_at_compaction)
+        )
 
     # ---------------------------------------------------------------- reading
 
@@ -287,9 +298,13 @@ class History:
         A revision without events was a delete that etcd compacted: older releases of etcd drop the tombstones of the
         compaction revision too.
         """
-        floor = self.compaction_revision
-        is_next_empty = not self.events or self.events[0][MOD_REVISION] > floor + 1
-        return floor + 1 if is_next_empty and 0 < floor < self.revision else floor
+        compaction_revision = self.compaction_revision
+        next_revision_lacks_events = not self.events or self.events[0][MOD_REVISION] > compaction_revision + 1
+        return (
+            compaction_revision + 1
+            if next_revision_lacks_events and 0 < compaction_revision < self.revision
+            else compaction_revision
+        )
 
     @property
     def oldest_revision(self) -> int:
@@ -349,12 +364,12 @@ class History:
         chain = self.chains.get(key)
         if chain is None:
             return None
-        position = bisect_left(chain, revision, key=_mod_revision)
+        position = bisect_left(chain, revision, key=_get_mod_revision)
         return chain[position - 1] if position else None
 
     def event_position(self, revision: int) -> int:
         """Return the index in `events` of the first event at or above `revision`."""
-        return bisect_left(self.events, revision, key=_mod_revision)
+        return bisect_left(self.events, revision, key=_get_mod_revision)
 
     def keys(self, start: AnyKey, end: AnyKey | None, reverse: bool = False) -> Iterator[AnyKey]:
         """Iterate over the live keys in [start, end) in sorted order. An `end` of None is unbounded."""
@@ -372,5 +387,5 @@ class History:
 
     def count(self, start: AnyKey, end: AnyKey | None) -> int:
         """Count the live keys in [start, end) without iterating over them."""
-        last = len(self._live_keys) if end is None else self._live_keys.bisect_left(end)
-        return max(0, int(last - self._live_keys.bisect_left(start)))
+        end_position = len(self._live_keys) if end is None else self._live_keys.bisect_left(end)
+        return max(0, int(end_position - self._live_keys.bisect_left(start)))

@@ -17,7 +17,7 @@ from sortedcontainers import SortedList
 
 from danube_raft.wire.byte_key import AnyKey
 
-BULK_THRESHOLD = 32
+BULK_THRESHOLD_KEYS = 32
 """Up to this many keys are changed one at a time, which keeps the library's positional index valid."""
 
 
@@ -26,7 +26,7 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
 
     def add_sorted(self, keys: Sequence[AnyKey]) -> None:
         """Add `keys`, which must be sorted and absent from the index."""
-        if len(keys) <= BULK_THRESHOLD:
+        if len(keys) <= BULK_THRESHOLD_KEYS:
             for key in keys:
                 self.add(key)
         elif self:
@@ -36,21 +36,25 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
 
     def remove_sorted(self, keys: Sequence[AnyKey]) -> None:
         """Remove `keys`, which must be sorted and present in the index."""
-        if len(keys) <= BULK_THRESHOLD:
+        if len(keys) <= BULK_THRESHOLD_KEYS:
             for key in keys:
                 self.remove(key)
         else:
             self._edit_blocks(keys, _delete_keys)
 
-    def _edit_blocks(self, keys: Sequence[AnyKey], edit: Callable[[list[AnyKey], Sequence[AnyKey]], None]) -> None:
-        """Call `edit` with each affected block and the keys that belong in it."""
-        blocks, maxes, start = self._lists, self._maxes, 0
+    def _edit_blocks(
+        self, keys: Sequence[AnyKey], edit_block: Callable[[list[AnyKey], Sequence[AnyKey]], None]
+    ) -> None:
+        """Call `edit_block` with each affected block and the keys that belong in it."""
+        blocks, block_max_keys, start = self._lists, self._maxes, 0
         while start < len(keys):
-            last = len(blocks) - 1
-            block_index = bisect_left(maxes, keys[start], 0, last)
-            end = len(keys) if block_index == last else bisect_right(keys, maxes[block_index], start)
+            last_block_index = len(blocks) - 1
+            block_index = bisect_left(block_max_keys, keys[start], 0, last_block_index)
+            end = (
+                len(keys) if block_index == last_block_index else bisect_right(keys, block_max_keys[block_index], start)
+            )
             self._len -= len(blocks[block_index])
-            edit(blocks[block_index], keys[start:end])
+            edit_block(blocks[block_index], keys[start:end])
             self._len += len(blocks[block_index])
             self._rebalance(block_index)
             start = end
@@ -58,20 +62,20 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
 
     def _rebalance(self, block_index: int) -> None:
         """Merge or split a block, so that all but the last hold between half and twice the load factor."""
-        blocks, load, end = self._lists, self._load, block_index + 1
+        blocks, load_factor, end_block_index = self._lists, self._load, block_index + 1
         block = blocks[block_index]
-        if 0 < len(block) < load // 2 and end < len(blocks):
-            block += blocks[end]
-            end += 1
+        if 0 < len(block) < load_factor // 2 and end_block_index < len(blocks):
+            block += blocks[end_block_index]
+            end_block_index += 1
         parts = [block] if block else []
-        if len(block) > 2 * load:
-            count = len(block) // load
+        if len(block) > 2 * load_factor:
+            part_count = len(block) // load_factor
             parts = [
-                block[len(block) * part_index // count : len(block) * (part_index + 1) // count]
-                for part_index in range(count)
+                block[len(block) * part_index // part_count : len(block) * (part_index + 1) // part_count]
+                for part_index in range(part_count)
             ]
-        blocks[block_index:end] = parts
-        self._maxes[block_index:end] = [part[-1] for part in parts]
+        blocks[block_index:end_block_index] = parts
+        self._maxes[block_index:end_block_index] = [part[-1] for part in parts]
 
 
 def _insert_keys(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 from danube_raft.errors import LeaseNotFound, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
-from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS
+from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED
 from danube_raft.kv.users import UserCredential, Users
 from danube_raft.wire.commands import SESSION_KEY, SessionId
 from danube_raft.wire.declarations import Operation
@@ -33,12 +33,12 @@ KEY_CHECK_FEATURE_LEVEL = 4
 class LeaseAccess:
     """A view of the leases, restricted to what the sender of one command may use."""
 
-    __slots__ = ("_credential", "_leases", "_report_progress", "_should_check_own_leases")
+    __slots__ = ("_credential", "_leases", "_report_progress", "_should_check_keys_of_own_leases")
 
     def __init__(
         self, leases: Leases, users: Users, session: SessionId, feature_level: int, report_progress: Callable[[], None]
     ) -> None:
-        self._should_check_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
+        self._should_check_keys_of_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
         self._report_progress = report_progress
         self._leases = leases
         credential = users.by_key[session[SESSION_KEY]] if isinstance(session, tuple) else None
@@ -61,16 +61,16 @@ class LeaseAccess:
         lease, credential = self._leases.get(lease_id), self._credential
         if lease is None or credential is None:
             return lease
-        is_own = lease.owner == credential.user
-        if not (is_own or credential.has_etcd_lease_rules):
+        is_own_lease = lease.owner == credential.user
+        if not (is_own_lease or credential.has_etcd_lease_rules):
             return None
-        is_exempt = (
-            is_own
-            and not self._should_check_own_leases
+        skips_key_check = (
+            is_own_lease
+            and not self._should_check_keys_of_own_leases
             and (credential.permissions.has_write_paths or not credential.has_etcd_lease_rules)
         )
-        if access is not None and not is_exempt:
-            self._check_keys(credential, lease, access)
+        if access is not None and not skips_key_check:
+            self._check_key_permissions(credential, lease, access)
         return lease
 
     def get(self, lease_id: int, access: str | None = WRITE) -> LeaseState:
@@ -85,8 +85,8 @@ class LeaseAccess:
         lease = self.get(lease_id)
         if lease.private:
             raise LeaseNotFound(details=lease_id)
-        if self._credential is None or lease.writable_with is not self._credential.permissions:
-            lease.writable_with = None
+        if self._credential is None or lease.verified_write_permissions is not self._credential.permissions:
+            lease.verified_write_permissions = None
 
     def check_request(self, op: Operation[Any]) -> None:
         """Raise PermissionDenied if the keys of a lease forbid renewing it, revoking it or listing them."""
@@ -105,16 +105,18 @@ class LeaseAccess:
             yield from islice(self._leases.iter_from(first_id, self.owner), limits.LEASE_PAGE_SIZE)
             return
         for lease in islice(self._leases.iter_from(first_id, ""), limits.LEASE_PAGE_SIZE):
-            self._check_keys(credential, lease, READ)
+            self._check_key_permissions(credential, lease, READ)
             yield lease
 
-    def _check_keys(self, credential: UserCredential, lease: LeaseState, access: str) -> None:
+    def _check_key_permissions(self, credential: UserCredential, lease: LeaseState, access: str) -> None:
         """Check a permission on all keys of a lease. WRITE is cached, or attaching n keys would take O(n²) time."""
-        if access == WRITE and lease.writable_with is credential.permissions:
+        if access == WRITE and lease.verified_write_permissions is credential.permissions:
             return
         # A lease may have a million keys, and one entry may check many leases.
         self._report_progress()
         if credential.permissions.find_missing(RequiredPermission(access, key) for key in lease.keys) is not None:
-            raise PermissionDenied(LEASE_DENIED_MESSAGE, LEASE_KEYS if self._should_check_own_leases else None)
+            raise PermissionDenied(
+                LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED if self._should_check_keys_of_own_leases else None
+            )
         if access == WRITE:
-            lease.writable_with = credential.permissions
+            lease.verified_write_permissions = credential.permissions

@@ -42,7 +42,7 @@ class LeaseState:
         "owner",
         "private",
         "ttl_ms",
-        "writable_with",
+        "verified_write_permissions",
     )
 
     def __init__(
@@ -63,21 +63,21 @@ class LeaseState:
         """The user who granted the lease. Empty for an admin."""
         self.keys: dict[AnyKey, None] = {}
         self.heap_deadline_ms = deadline_ms
-        self.writable_with: object = None
+        self.verified_write_permissions: object = None
         """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
 
 
 class Leases:
     """All leases, with an index of their deadlines."""
 
-    __slots__ = ("_by_id", "_by_owner", "_heap", "next_id")
+    __slots__ = ("_by_id", "_by_owner", "_deadline_heap", "next_id")
 
     def __init__(self) -> None:
         self.next_id = 1
         self._by_id: Any = SortedDict()
         self._by_owner: dict[str, Any] = {}
         """Each user's leases by ID, so that listing them never scans the leases of other users."""
-        self._heap: list[tuple[int, int]] = []
+        self._deadline_heap: list[tuple[int, int]] = []
 
     @classmethod
     def restore(cls, next_id: int, leases: list[LeaseState]) -> Leases:
@@ -87,8 +87,8 @@ class Leases:
         table._by_id = SortedDict((lease.id, lease) for lease in leases)
         for lease in leases:
             table._index_by_owner(lease)
-        table._heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
-        heapify(table._heap)
+        table._deadline_heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
+        heapify(table._deadline_heap)
         return table
 
     def __len__(self) -> int:
@@ -121,7 +121,7 @@ class Leases:
         lease = LeaseState(lease_id, ttl_ms, now_ms + ttl_ms, private, owner)
         self._by_id[lease.id] = lease
         self._index_by_owner(lease)
-        self._index_deadline(lease)
+        self._push_deadline(lease)
         return lease
 
     def _index_by_owner(self, lease: LeaseState) -> None:
@@ -150,7 +150,7 @@ class Leases:
         lease.deadline_ms = now_ms + ttl_ms
         lease.generation += 1
         if lease.deadline_ms < lease.heap_deadline_ms:
-            self._index_deadline(lease)
+            self._push_deadline(lease)
 
     def move_key(self, key: AnyKey, old_lease_id: int, new_lease_id: int) -> None:
         """Detach `key` from lease `old_lease_id` and attach it to lease `new_lease_id`. An ID of 0 means no lease."""
@@ -186,21 +186,21 @@ class Leases:
         expired_leases: dict[int, LeaseState] = {}
         deadline = self.next_deadline()
         while deadline is not None and deadline <= now_ms and len(expired_leases) < limit:
-            lease = self._by_id[self._heap[0][1]]
+            lease = self._by_id[self._deadline_heap[0][1]]
             if lease.id not in expired_leases:
                 max_keys -= len(lease.keys)
                 if expired_leases and max_keys < 0:
                     break
-            heappop(self._heap)
+            heappop(self._deadline_heap)
             expired_leases[lease.id] = lease
             deadline = self.next_deadline()
         for lease in expired_leases.values():
-            heappush(self._heap, (lease.heap_deadline_ms, lease.id))
+            heappush(self._deadline_heap, (lease.heap_deadline_ms, lease.id))
         return [(lease.id, lease.generation) for lease in expired_leases.values()]
 
     def next_deadline(self) -> int | None:
         """Return the earliest deadline in cluster time, or None if there are no leases."""
-        heap = self._heap
+        heap = self._deadline_heap
         while heap:
             heap_deadline_ms, lease_id = heap[0]
             lease = self._by_id.get(lease_id)
@@ -215,10 +215,10 @@ class Leases:
                 heappush(heap, (lease.heap_deadline_ms, lease_id))
         return None
 
-    def _index_deadline(self, lease: LeaseState) -> None:
+    def _push_deadline(self, lease: LeaseState) -> None:
         lease.heap_deadline_ms = lease.deadline_ms
-        heappush(self._heap, (lease.heap_deadline_ms, lease.id))
+        heappush(self._deadline_heap, (lease.heap_deadline_ms, lease.id))
         # Leases that were removed early leave stale entries behind. A rebuilt heap has exactly one entry per lease.
-        if len(self._heap) > 2 * len(self._by_id) + 1024:
-            self._heap = [(live_lease.heap_deadline_ms, live_lease.id) for live_lease in self._by_id.values()]
-            heapify(self._heap)
+        if len(self._deadline_heap) > 2 * len(self._by_id) + 1024:
+            self._deadline_heap = [(live_lease.heap_deadline_ms, live_lease.id) for live_lease in self._by_id.values()]
+            heapify(self._deadline_heap)

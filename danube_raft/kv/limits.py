@@ -35,22 +35,22 @@ MAX_SESSIONS = 50_000
 At the limit, a new client evicts the least recently used session if its last write is at least `WRITE_SETTLED_MS` old
 (see `wire/limits.py`). Otherwise the new client gets Overloaded."""
 
-MAX_SESSIONS_PER_KEY = MAX_SESSIONS // 4
+MAX_SESSIONS_PER_ACCESS_KEY = MAX_SESSIONS // 4
 """Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""
 
-SESSION_IDLE_MS = 600_000
+SESSION_IDLE_TIMEOUT_MS = 600_000
 """A session without a write for this long (in cluster time) is dropped."""
 
 MAX_CACHED_RESULT_BYTES = 64 << 10
 """If the records and other tuples in a result exceed this size, the session caches the result without them."""
 
-CACHED_RESULT_BYTES = 280
+CACHED_RESULT_OVERHEAD_BYTES = 280
 """Size of a cached result excluding its nested tuples: its integers and its slot in the session."""
 
-LEASE_BYTES = 320
+LEASE_OVERHEAD_BYTES = 320
 """How much a lease adds to the size of the state."""
 
-MAX_LOCK_KEYS = 1_000
+MAX_KEYS_PER_LOCK = 1_000
 """Maximum number of keys under a lock's name. Every lock request scans all of them."""
 
 LEASE_PAGE_SIZE = 250
@@ -66,7 +66,7 @@ MAX_ACCOUNTS = 10_000
 """Maximum number of users with a password or roles."""
 MAX_ROLES = 10_000
 MAX_USER_ROLES = 1_000
-MAX_PERMISSIONS = 4_000
+MAX_PERMISSIONS_PER_ROLE = 4_000
 """Maximum number of permissions per role. An array in a snapshot has at most 4,096 items."""
 
 

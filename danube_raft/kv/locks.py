@@ -20,15 +20,15 @@ from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.record import Record
-from danube_raft.kv.results import TOO_MANY_KEYS, error_message
+from danube_raft.kv.results import TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
 from danube_raft.wire.lease_operations import LockRow
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
 
-MAX_LIST_WORK = 100_000
+MAX_LOCK_LIST_WORK_UNITS = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
 
-queue_order = itemgetter(CREATE_REVISION, KEY)
+waiter_sort_key = itemgetter(CREATE_REVISION, KEY)
 """Sort key of a lock's queue entries."""
 
 
@@ -39,40 +39,42 @@ def waiter_key(name: str, lease: int) -> str:
 
 def check_queue_capacity(history: History, name: str) -> None:
     """Raise InvalidArgument if the number of keys under the lock's name has reached the limit."""
-    if history.count(*prefix_range(name + "/")) >= limits.MAX_LOCK_KEYS:
-        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
+    if history.count(*prefix_range(name + "/")) >= limits.MAX_KEYS_PER_LOCK:
+        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
 
 
 def read_queue(history: History, name: str) -> Sequence[Record]:
     """Return a lock's queue entries, holder first, ignoring other keys under its name.
 
-    Raises InvalidArgument if there are more than `MAX_LOCK_KEYS` keys under the name.
+    Raises InvalidArgument if there are more than `MAX_KEYS_PER_LOCK` keys under the name.
     """
-    keys = _lock_keys(history, name)
-    if len(keys) > limits.MAX_LOCK_KEYS:
-        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
-    start = len(name) + 1
-    waiters = [key for key in keys if isinstance(key, str) and key[start:].isascii() and key[start:].isdigit()]
-    return sorted([history.records[key] for key in waiters], key=queue_order)
+    keys = _list_keys_under_lock(history, name)
+    if len(keys) > limits.MAX_KEYS_PER_LOCK:
+        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
+    suffix_offset = len(name) + 1
+    waiters = [
+        key for key in keys if isinstance(key, str) and key[suffix_offset:].isascii() and key[suffix_offset:].isdigit()
+    ]
+    return sorted([history.records[key] for key in waiters], key=waiter_sort_key)
 
 
 def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockRow], int]:
     """Return the held locks whose keys all start with `prefix`, sorted by name, and the number of keys visited.
 
-    If that number exceeds `MAX_LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
+    If that number exceeds `MAX_LOCK_LIST_WORK_UNITS`, the list may be incomplete, but each listed lock is accurate.
     """
     names, work_units = _find_lock_names(history, leases, prefix)
     held_locks, keys_visited = [], 0
     for name in sorted(names):
         # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
-        keys = list(islice(history.keys(*prefix_range(name + "/")), MAX_LIST_WORK + 1 - keys_visited))
+        keys = list(islice(history.keys(*prefix_range(name + "/")), MAX_LOCK_LIST_WORK_UNITS + 1 - keys_visited))
         keys_visited += len(keys)
-        if keys_visited > MAX_LIST_WORK:
+        if keys_visited > MAX_LOCK_LIST_WORK_UNITS:
             break
         records = [history.records[key] for key in keys]
         waiters = [record for record in records if _is_waiter(record, name)]
         if waiters:
-            holder = min(waiters, key=queue_order)
+            holder = min(waiters, key=waiter_sort_key)
             lease = leases.get(holder[LEASE])
             remaining_ms = 0 if lease is None else max(0, lease.deadline_ms - now_ms)
             held_locks.append(LockRow(name, holder, remaining_ms, len(waiters) - 1))
@@ -86,7 +88,7 @@ def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[
     as etcd clients write it, in hexadecimal.
     """
     names, work_units = set(), 0
-    for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LIST_WORK + 1):
+    for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LOCK_LIST_WORK_UNITS + 1):
         work_units += 1
         if lease and isinstance(key, str) and key.endswith((f"/{lease}", f"/{lease:x}")):
             name = key.rpartition("/")[0]
@@ -115,6 +117,6 @@ def _is_waiter(record: Record, name: str) -> bool:
     return isinstance(suffix, str) and ((suffix.isascii() and suffix.isdigit()) or suffix == f"{record[LEASE]:x}")
 
 
-def _lock_keys(history: History, name: str) -> list[AnyKey]:
+def _list_keys_under_lock(history: History, name: str) -> list[AnyKey]:
     """Return the keys under the lock's name, up to one more than the limit."""
-    return list(islice(history.keys(*prefix_range(name + "/")), limits.MAX_LOCK_KEYS + 1))
+    return list(islice(history.keys(*prefix_range(name + "/")), limits.MAX_KEYS_PER_LOCK + 1))

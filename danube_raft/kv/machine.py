@@ -46,7 +46,7 @@ from danube_raft.kv.quota import find_renewed_lease, steps_need_space
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.results import (
-    ALARM,
+    ALARM_ACTIVE,
     RESERVED_KEY,
     RESULT_FIELDS,
     Result,
@@ -55,7 +55,7 @@ from danube_raft.kv.results import (
     without_records,
 )
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.transaction import Draft, allocate_id_block, read_limits
+from danube_raft.kv.transaction import TxnDraft, allocate_id_block, read_limits
 from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
@@ -93,8 +93,12 @@ from danube_raft.wire.transactions import TxnOp, TxnResult
 
 
 @lru_cache(maxsize=1)
-def _member_ids(packed: bytes) -> frozenset[int]:
-    return frozenset(member.node_id for member in unpack_configuration(packed).members) if packed else frozenset()
+def _member_ids(packed_configuration: bytes) -> frozenset[int]:
+    return (
+        frozenset(member.node_id for member in unpack_configuration(packed_configuration).members)
+        if packed_configuration
+        else frozenset()
+    )
 
 
 class Machine:
@@ -130,10 +134,10 @@ class Machine:
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.wall_ms = 0
         """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
-        self._origin_node = 0
-        self._session: SessionId = NO_SESSION
+        self._origin_node_id = 0
+        self._current_session_id: SessionId = NO_SESSION
         """The sender of the current command."""
-        self._is_full = False
+        self._is_store_full = False
         """Whether the state was at its size limit before the current entry. Computed once per entry, not per put."""
 
     @property
@@ -149,8 +153,8 @@ class Machine:
     @property
     def state_bytes(self) -> int:
         """The size of the state, which `limits.MAX_STATE_BYTES` limits."""
-        leases = limits.LEASE_BYTES * len(self.leases)
-        return self.history.state_bytes + self.sessions.cached_bytes + leases
+        lease_bytes = limits.LEASE_OVERHEAD_BYTES * len(self.leases)
+        return self.history.state_bytes + self.sessions.cached_bytes + lease_bytes
 
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result] | None:
         """Apply one committed entry and return one result per command, in order.
@@ -163,7 +167,7 @@ class Machine:
         self.applied_term = entry.term
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
         self.wall_ms = entry.wall_ms
-        self._origin_node = entry.origin[ORIGIN_NODE_ID]
+        self._origin_node_id = entry.origin[ORIGIN_NODE_ID]
         self.sessions.drop_idle(self.cluster_ms)
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:
@@ -171,13 +175,13 @@ class Machine:
                 if (boot_epoch, seq) <= self.origins.get(node, (0, 0)):
                     return None
                 self.origins[node] = (boot_epoch, seq)
-            self._is_full = self.state_bytes >= limits.MAX_STATE_BYTES
+            self._is_store_full = self.state_bytes >= limits.MAX_STATE_BYTES
             return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.
             members = self.member_ids
-            self.origins = {node: last for node, last in self.origins.items() if node in members}
+            self.origins = {node: last_batch_id for node, last_batch_id in self.origins.items() if node in members}
             self.etcd_urls = {node: url for node, url in self.etcd_urls.items() if node in members}
             self.users.accounts.exposed_members &= members
             self.unconfirmed_members &= members
@@ -186,7 +190,7 @@ class Machine:
     def _apply_command(self, command: Command | None) -> Result:
         if command is None:
             return rejection_result(InvalidArgument(), self.history.revision)
-        name, session, serial, low_water = command[:ARGUMENTS]
+        op_name, session, serial, low_water = command[:ARGUMENTS]
         try:
             if serial:
                 cached_result = self.sessions.deduplicate(session, serial, low_water, self.cluster_ms)
@@ -194,16 +198,16 @@ class Machine:
                     return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)
         except (Rejected, StaleSerial) as error:
             return rejection_result(error, self.history.revision)
-        op = OPERATIONS[name].parse(command[ARGUMENTS:])
-        self._session = session
+        op = OPERATIONS[op_name].parse(command[ARGUMENTS:])
+        self._current_session_id = session
         result: Result
         try:
             if type(session) is tuple:
                 self.users.authorize(session[SESSION_KEY], op)
             if self.alarms.active:
                 self.alarms.check_operation(op.declaration)
-            fields = op.result_to_wire(self._handlers[name](self, op))
-            result = (STATUS_OK, self.history.revision, fields)
+            result_fields = op.result_to_wire(self._handlers[op_name](self, op))
+            result = (STATUS_OK, self.history.revision, result_fields)
         except Rejected as error:
             result = rejection_result(error, self.history.revision)
         if serial:
@@ -237,35 +241,37 @@ class Machine:
         self._check_space()
         if lease:
             self._lease_access().check_attachable(lease)
-        old = history.records.get(key)
-        if lease or (old is not None and old[LEASE]):
-            self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
+        old_record = history.records.get(key)
+        if lease or (old_record is not None and old_record[LEASE]):
+            self.leases.move_key(key, 0 if old_record is None else old_record[LEASE], lease)
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
-        record = next_version(old, key, op.value, history.revision + 1, lease, self.wall_ms)
-        history.put(old, record)
-        return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], old if op.prev else None))
+        record = next_version(old_record, key, op.value, history.revision + 1, lease, self.wall_ms)
+        history.put(old_record, record)
+        return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], old_record if op.prev else None))
 
     @key_ops.PutWithTtlOp.handler(_handlers)
     def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:
         key, value, ttl_ms = op.key, op.value, op.ttl_ms
         self._check_not_reserved(key)
-        old = self.history.records.get(key)
+        old_record = self.history.records.get(key)
         lease = find_renewed_lease(self.history, self.leases, key, value)
-        if old is not None and lease is not None:
+        if old_record is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
-            return key_ops.PutWithTtlResult(old[MOD_REVISION], old[VERSION], old if op.prev else None, renewed=True)
+            return key_ops.PutWithTtlResult(
+                old_record[MOD_REVISION], old_record[VERSION], old_record if op.prev else None, renewed=True
+            )
         self._check_space()
-        lease_id = self.leases.set_key_ttl(key, 0 if old is None else old[LEASE], ttl_ms, self.cluster_ms)
-        revision, version = self._write_record(key, old, value, lease_id)
-        return key_ops.PutWithTtlResult(revision, version, old if op.prev else None, renewed=False)
+        lease_id = self.leases.set_key_ttl(key, 0 if old_record is None else old_record[LEASE], ttl_ms, self.cluster_ms)
+        revision, version = self._write_record(key, old_record, value, lease_id)
+        return key_ops.PutWithTtlResult(revision, version, old_record if op.prev else None, renewed=False)
 
     @key_ops.DeleteOp.handler(_handlers)
     def _delete(self, op: key_ops.DeleteOp) -> key_ops.DeleteResult:
         self._check_not_reserved(op.key)
         if op.key not in self.history.records:
             return key_ops.DeleteResult(0, None)
-        (old,) = self._delete_keys((op.key,), self.history.revision + 1)
-        return key_ops.DeleteResult(1, old if op.prev else None)
+        (old_record,) = self._delete_keys((op.key,), self.history.revision + 1)
+        return key_ops.DeleteResult(1, old_record if op.prev else None)
 
     @key_ops.DeletePrefixOp.handler(_handlers)
     def _delete_prefix(self, op: key_ops.DeletePrefixOp) -> RemovedResult:
@@ -277,38 +283,38 @@ class Machine:
     def _compare_and_swap(self, op: key_ops.CompareAndSwapOp) -> key_ops.CompareAndSwapResult:
         key, expected, ttl_ms = op.key, op.expected, op.ttl_ms
         self._check_not_reserved(key)
-        old = self.history.records.get(key)
-        if old is None:
+        old_record = self.history.records.get(key)
+        if old_record is None:
             if expected is not None:
                 return key_ops.CompareAndSwapResult(False, 0, 0, None)
-        elif expected is None or expected != old[VALUE if type(expected) is bytes else MOD_REVISION]:
-            return key_ops.CompareAndSwapResult(False, old[MOD_REVISION], old[VERSION], old)
+        elif expected is None or expected != old_record[VALUE if type(expected) is bytes else MOD_REVISION]:
+            return key_ops.CompareAndSwapResult(False, old_record[MOD_REVISION], old_record[VERSION], old_record)
         self._check_space()
-        lease_id = 0 if old is None else old[LEASE]
+        lease_id = 0 if old_record is None else old_record[LEASE]
         if ttl_ms is not None:
             lease_id = self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
         elif lease_id:
             self.leases.detach(lease_id, key)
             lease_id = 0
-        revision, version = self._write_record(key, old, op.new, lease_id)
+        revision, version = self._write_record(key, old_record, op.new, lease_id)
         return key_ops.CompareAndSwapResult(True, revision, version, None)
 
     @key_ops.AllocateIdOp.handler(_handlers)
     def _allocate_id(self, op: key_ops.AllocateIdOp) -> key_ops.AllocateIdResult:
-        key, mark, records = op.key, self.reserved.mark_key(op.counter), self.history.records
-        if mark is not None and mark not in records:
+        key, counter_mark_key, records = op.key, self.reserved.counter_mark_key(op.counter), self.history.records
+        if counter_mark_key is not None and counter_mark_key not in records:
             # A new counter writes two keys: the counter and its mark.
-            (step_result,) = self._txn(TxnOp(compare=(), then=(op.to_step(),))).step_results or ()
+            (step_result,) = self._apply_txn(TxnOp(compare=(), then=(op.to_step(),))).step_results or ()
             return op.read_result(step_result)
         self._check_space()
-        old = records.get(key)
-        first_id, value = allocate_id_block(old, op.count)
-        self._write_record(key, old, value, 0)
+        old_record = records.get(key)
+        first_id, value = allocate_id_block(old_record, op.count)
+        self._write_record(key, old_record, value, 0)
         return key_ops.AllocateIdResult(first_id)
 
     @TxnOp.handler(_handlers)
-    def _txn(self, op: TxnOp) -> TxnResult:
-        draft = Draft(self.history, self.feature_level, self.wall_ms)
+    def _apply_txn(self, op: TxnOp) -> TxnResult:
+        draft = TxnDraft(self.history, self.feature_level, self.wall_ms)
         succeeded = draft.evaluate_conditions(op.compare)
         steps = op.then if succeeded else op.else_
         if steps_need_space(steps):
@@ -322,13 +328,13 @@ class Machine:
             if record is None:
                 self._delete_keys(draft.deleted_keys(change), revision)
             else:
-                old = self.history.records.get(record[KEY])
-                self.leases.move_key(record[KEY], 0 if old is None else old[LEASE], record[LEASE])
-                self.history.put(old, record)
+                old_record = self.history.records.get(record[KEY])
+                self.leases.move_key(record[KEY], 0 if old_record is None else old_record[LEASE], record[LEASE])
+                self.history.put(old_record, record)
         return TxnResult(succeeded, results)
 
     @lease_ops.LockOp.handler(_handlers)
-    def _lock(self, op: lease_ops.LockOp) -> lease_ops.LockResult:
+    def _enqueue_lock_waiter(self, op: lease_ops.LockOp) -> lease_ops.LockResult:
         """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
         name, lease, value, seen_revision = op.name, op.lease, op.value, op.seen
         self._lease_access().check_attachable(lease)
@@ -337,16 +343,16 @@ class Machine:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
             raise RequestTooLarge
         self._check_not_reserved(key)
-        old = self.history.records.get(key)
-        if old is None or old[LEASE] != lease or old[VALUE] != value:
+        old_record = self.history.records.get(key)
+        if old_record is None or old_record[LEASE] != lease or old_record[VALUE] != value:
             self._check_space()
-            if old is None:
+            if old_record is None:
                 if seen_revision and self.history.may_have_deleted(key, seen_revision):
                     # The client may have left the queue since it sent this, and would hold the lock unknowingly.
                     raise Timeout
                 check_queue_capacity(self.history, name)
-            self.leases.move_key(key, 0 if old is None else old[LEASE], lease)
-            self._write_record(key, old, value, lease)
+            self.leases.move_key(key, 0 if old_record is None else old_record[LEASE], lease)
+            self._write_record(key, old_record, value, lease)
         return lease_ops.LockResult(fencing_token=self.history.records[key][CREATE_REVISION])
 
     @key_ops.CompactOp.handler(_handlers)
@@ -358,16 +364,16 @@ class Machine:
         return key_ops.CompactResult(op.revision)
 
     @cluster_ops.AlarmOp.handler(_handlers)
-    def _alarm(self, op: cluster_ops.AlarmOp) -> cluster_ops.AlarmResult:
+    def _set_alarm(self, op: cluster_ops.AlarmOp) -> cluster_ops.AlarmResult:
         return cluster_ops.AlarmResult(self.alarms.set_alarm(op.member, op.kind, op.active))
 
     @user_ops.UserSetOp.handler(_handlers)
-    def _user_set(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:
+    def _set_user(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:
         user = self.users.with_permissions(op.name, read=op.read, write=op.write, admin=op.admin)
         return user_ops.UserRecordResult(self._write_user(op.name, user))
 
     @user_ops.UserRemoveOp.handler(_handlers)
-    def _user_remove(self, op: user_ops.UserRemoveOp) -> RemovedResult:
+    def _remove_user(self, op: user_ops.UserRemoveOp) -> RemovedResult:
         name = op.name
         had_account = self.users.accounts.remove(name)
         if name in self.users.by_name:
@@ -384,13 +390,13 @@ class Machine:
     _handlers.update(dict.fromkeys(user_ops.ACCOUNT_OPERATIONS, _change_accounts))
 
     @user_ops.UserKeyAddOp.handler(_handlers)
-    def _user_key_add(self, op: user_ops.UserKeyAddOp) -> user_ops.UserRecordResult:
+    def _add_access_key(self, op: user_ops.UserKeyAddOp) -> user_ops.UserRecordResult:
         self._check_space()
         user = self.users.with_key(op.name, key_owner=op.holder, key=op.key)
         return user_ops.UserRecordResult(self._write_user(op.name, user))
 
     @user_ops.UserKeyRemoveOp.handler(_handlers)
-    def _user_key_remove(self, op: user_ops.UserKeyRemoveOp) -> RemovedResult:
+    def _remove_access_key(self, op: user_ops.UserKeyRemoveOp) -> RemovedResult:
         user = self.users.without_key(op.name, key_owner=op.holder)
         if user is None:
             return RemovedResult(0)
@@ -398,18 +404,18 @@ class Machine:
         return RemovedResult(1)
 
     @user_ops.UserCopiesOp.handler(_handlers)
-    def _user_copies(self, op: user_ops.UserCopiesOp) -> user_ops.UserCopiesResult:
-        history, names = self.history, self.users.by_name
+    def _set_user_copies(self, op: user_ops.UserCopiesOp) -> user_ops.UserCopiesResult:
+        history, user_names = self.history, self.users.by_name
         if op.enabled:
             self._check_space()
             self.has_user_copies = True
-            return user_ops.UserCopiesResult(create_copies(history, names, self.wall_ms))
-        copies = find_copies(history, names) if self.has_user_copies else []
+            return user_ops.UserCopiesResult(create_copies(history, user_names, self.wall_ms))
+        copy_keys = find_copies(history, user_names) if self.has_user_copies else []
         self.has_user_copies = False
-        return user_ops.UserCopiesResult(len(self._delete_keys(copies, history.revision + 1)))
+        return user_ops.UserCopiesResult(len(self._delete_keys(copy_keys, history.revision + 1)))
 
     @lease_ops.ExpireOp.handler(_handlers)
-    def _expire(self, op: lease_ops.ExpireOp) -> lease_ops.ExpireResult:
+    def _expire_leases(self, op: lease_ops.ExpireOp) -> lease_ops.ExpireResult:
         expired_count = 0
         for lease_id, generation in op.leases:
             lease = self.leases.get(lease_id)
@@ -451,10 +457,12 @@ class Machine:
         lease = self._lease_access().get(op.lease, READ if op.keys else None)
         keys = lease.keys if op.keys else ()
         _, max_bytes = read_limits(self.feature_level)
-        if any(size > max_bytes for size in accumulate(map(key_size, keys))):
+        if any(total_key_bytes > max_bytes for total_key_bytes in accumulate(map(key_size, keys))):
             raise RequestTooLarge
-        row = self._describe_lease(lease)
-        return lease_ops.LeaseTimeToLiveResult(row.ttl_ms, row.remaining_ms, row.key_count, tuple(sorted(keys)))
+        lease_row = self._describe_lease(lease)
+        return lease_ops.LeaseTimeToLiveResult(
+            lease_row.ttl_ms, lease_row.remaining_ms, lease_row.key_count, tuple(sorted(keys))
+        )
 
     @lease_ops.LeaseListOp.handler(_handlers)
     def _lease_list(self, op: lease_ops.LeaseListOp) -> lease_ops.LeaseListResult:
@@ -465,7 +473,9 @@ class Machine:
         return lease_ops.LeaseRow(lease.id, lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys))
 
     def _lease_access(self) -> LeaseAccess:
-        return LeaseAccess(self.leases, self.users, self._session, self.feature_level, self.history.report_progress)
+        return LeaseAccess(
+            self.leases, self.users, self._current_session_id, self.feature_level, self.history.report_progress
+        )
 
     def _delete_lease(self, lease: LeaseState) -> None:
         """Delete a lease, and all of its keys in one revision."""
@@ -475,25 +485,25 @@ class Machine:
     # ---------------------------------------------------------------- internal commands of the nodes
 
     @cluster_ops.DigestOp.handler(_handlers)
-    def _digest(self, _op: cluster_ops.DigestOp) -> cluster_ops.DigestResult:
+    def _record_digest_request(self, _op: cluster_ops.DigestOp) -> cluster_ops.DigestResult:
         self.digests.record_request(self.applied_index)
         return cluster_ops.DigestResult(self.applied_index)
 
     @cluster_ops.DigestReportOp.handler(_handlers)
-    def _digest_report(self, op: cluster_ops.DigestReportOp) -> EmptyResult:
+    def _record_digest_report(self, op: cluster_ops.DigestReportOp) -> EmptyResult:
         """Record a digest report. It is attributed to the batch's origin, because a node reports only its own state."""
-        self.digests.record_report(op.index, self._origin_node, Report(op.format, op.sha256), op.feature_level)
+        self.digests.record_report(op.index, self._origin_node_id, Report(op.format, op.sha256), op.feature_level)
         return EmptyResult()
 
     @cluster_ops.AnnounceOp.handler(_handlers)
-    def _announce(self, op: cluster_ops.AnnounceOp) -> EmptyResult:
+    def _record_node_announcement(self, op: cluster_ops.AnnounceOp) -> EmptyResult:
         """Record the etcd client URL of the batch's origin node, and whether that node is exposed."""
-        self.etcd_urls.pop(self._origin_node, None)
+        self.etcd_urls.pop(self._origin_node_id, None)
         if op.etcd_url:
-            self.etcd_urls[self._origin_node] = op.etcd_url
-        self.users.accounts.exposed_members.discard(self._origin_node)
+            self.etcd_urls[self._origin_node_id] = op.etcd_url
+        self.users.accounts.exposed_members.discard(self._origin_node_id)
         if op.exposed:
-            self.users.accounts.exposed_members.add(self._origin_node)
+            self.users.accounts.exposed_members.add(self._origin_node_id)
         return EmptyResult()
 
     @cluster_ops.RaiseFeatureLevelOp.handler(_handlers)
@@ -518,7 +528,7 @@ class Machine:
 
     @cluster_ops.ConfirmFeatureLevelOp.handler(_handlers)
     def _confirm_feature_level(self, _op: cluster_ops.ConfirmFeatureLevelOp) -> EmptyResult:
-        self.unconfirmed_members.discard(self._origin_node)
+        self.unconfirmed_members.discard(self._origin_node_id)
         return EmptyResult()
 
     def set_feature_level(self, level: int) -> None:
@@ -534,16 +544,16 @@ class Machine:
             raise InvalidArgument(details=RESERVED_KEY)
 
     def _check_space(self) -> None:
-        if self._is_full:
+        if self._is_store_full:
             raise NoSpace
         if self.alarms.is_out_of_space:
-            raise NoSpace(details=ALARM)
+            raise NoSpace(details=ALARM_ACTIVE)
 
-    def _write_record(self, key: AnyKey, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
+    def _write_record(self, key: AnyKey, old_record: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""
         history = self.history
-        record = next_version(old, key, value, history.revision + 1, lease, self.wall_ms)
-        history.put(old, record)
+        record = next_version(old_record, key, value, history.revision + 1, lease, self.wall_ms)
+        history.put(old_record, record)
         return record[MOD_REVISION], record[VERSION]
 
     def _user_record_keys(self, name: str) -> list[AnyKey]:
@@ -555,14 +565,14 @@ class Machine:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""
         history, revision = self.history, self.history.revision + 1
         for key in self._user_record_keys(name):
-            old = history.records.get(key)
-            history.put(old, next_version(old, key, user.to_json(), revision, 0, self.wall_ms))
+            old_record = history.records.get(key)
+            history.put(old_record, next_version(old_record, key, user.to_json(), revision, 0, self.wall_ms))
         self.users.replace(name, user)
         return revision
 
     def _delete_keys(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
         old_records = self.history.delete(keys, revision)
-        for old in old_records:
-            if old[LEASE]:
-                self.leases.detach(old[LEASE], old[KEY])
+        for old_record in old_records:
+            if old_record[LEASE]:
+                self.leases.detach(old_record[LEASE], old_record[KEY])
         return old_records

@@ -25,14 +25,14 @@ from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range, to_key
 from danube_raft.wire.permissions import RequiredPermission
 
-_FIRST_KEY = "\0"
+_SMALLEST_KEY = "\0"
 _span_start = itemgetter(0)
 
 
 class PathSet:
     """The set of keys that a list of paths covers."""
 
-    __slots__ = ("_keys", "_prefixes")
+    __slots__ = ("_exact_keys", "_prefixes")
 
     def __init__(self, paths: Iterable[str]) -> None:
         prefixes, keys = [], []
@@ -45,18 +45,18 @@ class PathSet:
                 prefixes.append(path + "/")
                 keys.append(path)
         self._prefixes = tuple(prefixes)
-        self._keys = frozenset(keys)
+        self._exact_keys = frozenset(keys)
 
     def covers(self, requirement: RequiredPermission) -> bool:
         """Whether a single path covers the key, or the whole prefix, that `requirement` requires."""
         key = requirement.key
         is_under_prefix = key.startswith(self._prefixes) if isinstance(key, str) else has_prefix(key, self._prefixes)
-        return is_under_prefix or (not requirement.is_prefix and key in self._keys)
+        return is_under_prefix or (not requirement.is_prefix and key in self._exact_keys)
 
     def spans(self) -> Iterator[Span]:
         """Yield the covered keys as spans."""
         yield from map(prefix_range, self._prefixes)
-        yield from ((key, next_key(key)) for key in self._keys)
+        yield from ((key, next_key(key)) for key in self._exact_keys)
 
 
 def permission_span(permission: Permission) -> Span:
@@ -72,7 +72,7 @@ def _spans_cover(spans: Sequence[Span], requirement: RequiredPermission) -> bool
     start: AnyKey = requirement.key
     if requirement.is_prefix:
         start, end = prefix_span(start, *(requirement.span or ()))
-    position = bisect_right(spans, start or _FIRST_KEY, key=_span_start)
+    position = bisect_right(spans, start or _SMALLEST_KEY, key=_span_start)
     if not position:
         return False
     span_end = spans[position - 1][1]

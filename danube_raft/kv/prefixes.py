@@ -27,42 +27,42 @@ class PrefixTable(Generic[T]):
     """Items, each under one or more prefixes."""
 
     def __init__(self) -> None:
-        self._items: dict[str, dict[T, None]] = {}
+        self._items_by_prefix: dict[str, dict[T, None]] = {}
         """An ordered set of items for each prefix, normalized with `normalize_key`."""
-        self._length_counts: Counter[int] = Counter()
-        self._lengths: list[int] = []
+        self._prefix_count_by_length: Counter[int] = Counter()
+        self._sorted_prefix_lengths: list[int] = []
         """The distinct lengths of the prefixes, sorted."""
 
     def add(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Add an item under distinct prefixes."""
         for prefix in map(normalize_key, prefixes):
-            self._items.setdefault(prefix, {})[item] = None
+            self._items_by_prefix.setdefault(prefix, {})[item] = None
             self._update_length_count(len(prefix), 1)
 
     def remove(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Remove an item from the prefixes that it was added under."""
         for prefix in map(normalize_key, prefixes):
-            items = self._items[prefix]
+            items = self._items_by_prefix[prefix]
             del items[item]
             if not items:
-                del self._items[prefix]
+                del self._items_by_prefix[prefix]
             self._update_length_count(len(prefix), -1)
 
     def _update_length_count(self, length: int, delta: int) -> None:
-        counts = self._length_counts
+        counts = self._prefix_count_by_length
         counts[length] += delta
         if not counts[length]:
             counts.pop(length)
-        if len(counts) != len(self._lengths):
-            self._lengths = sorted(counts)
+        if len(counts) != len(self._sorted_prefix_lengths):
+            self._sorted_prefix_lengths = sorted(counts)
 
     def find(self, key: AnyKey) -> list[T]:
         """The items under the prefixes of `key`, once for each such prefix."""
-        text, items = normalize_key(key), self._items
-        size = len(text)
+        normalized_key, items = normalize_key(key), self._items_by_prefix
+        key_length = len(normalized_key)
         matches: list[T] = []
-        for length in self._lengths:
-            if length > size:
+        for length in self._sorted_prefix_lengths:
+            if length > key_length:
                 break
-            matches += items.get(text[:length], ())
+            matches += items.get(normalized_key[:length], ())
         return matches

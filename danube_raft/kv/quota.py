@@ -49,6 +49,6 @@ def steps_need_space(steps: Branch) -> bool:
 
 def find_renewed_lease(history: History, leases: Leases, key: AnyKey, value: bytes) -> LeaseState | None:
     """Return the private lease that a `put_with_ttl` merely renews because the value is unchanged, or None."""
-    old = history.records.get(key)
-    lease = None if old is None or old[VALUE] != value else leases.get(old[LEASE])
+    old_record = history.records.get(key)
+    lease = None if old_record is None or old_record[VALUE] != value else leases.get(old_record[LEASE])
     return lease if lease is not None and lease.private else None

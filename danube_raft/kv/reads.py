@@ -26,7 +26,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
-from danube_raft.kv.transaction import ReadDraft
+from danube_raft.kv.transaction import ReadTxnDraft
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, next_key, to_key
 from danube_raft.wire.client import Request, parse_operation, replace_operation
@@ -68,7 +68,7 @@ class PageLimits(NamedTuple):
 
     max_records: int
     max_bytes: int
-    max_keys: int = 10_000
+    max_visited_keys: int = 10_000
     """Maximum number of keys to visit."""
     max_count_keys: int = 20_000
     """Work limit for one step of a count at a past revision, in keys. It covers a full history at default settings."""
@@ -105,16 +105,16 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
     """One page of records. Raises Compacted, FutureRevision, or InvalidArgument for a bad token."""
     revision, keys = _start_scan(history, query)
     max_records = min(page_limits.max_records, query.limit) if query.limit else page_limits.max_records
-    max_keys, max_bytes = page_limits.max_keys, page_limits.max_bytes
-    is_current = revision == history.revision
+    max_visited_keys, max_bytes = page_limits.max_visited_keys, page_limits.max_bytes
+    is_current_revision = revision == history.revision
     live_records = history.records
     records: list[Record] = []
-    keys_visited = size = 0
+    keys_visited = page_bytes = 0
     for keys_visited, key in enumerate(keys, 1):
-        record = live_records[key] if is_current else history.record_at(key, revision)
-        if keys_visited > max_keys:
+        record = live_records[key] if is_current_revision else history.record_at(key, revision)
+        if keys_visited > max_visited_keys:
             return ReadPage(
-                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
+                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, page_bytes
             )
         if record is None:
             continue
@@ -122,14 +122,14 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
             record = without_value(record)
         elif not record[VALUE]:
             record = client_view(history, record)
-        next_size = size + wire_bytes(record)
-        if records and (next_size > max_bytes or len(records) >= max_records):
+        page_bytes_with_record = page_bytes + wire_bytes(record)
+        if records and (page_bytes_with_record > max_bytes or len(records) >= max_records):
             return ReadPage(
-                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, size
+                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, page_bytes
             )
-        size = next_size
+        page_bytes = page_bytes_with_record
         records.append(record)
-    return ReadPage(records, None, revision, len(records), keys_visited, size)
+    return ReadPage(records, None, revision, len(records), keys_visited, page_bytes)
 
 
 def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> ReadPage:
@@ -147,9 +147,9 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
     max_count = min(page_limits.max_records, query.limit or page_limits.max_records)
     keys_visited = count = 0
     for keys_visited, key in enumerate(keys, 1):
-        if keys_visited <= page_limits.max_keys and history.record_at(key, revision) is None:
+        if keys_visited <= page_limits.max_visited_keys and history.record_at(key, revision) is None:
             continue
-        if keys_visited > page_limits.max_keys or count >= max_count:
+        if keys_visited > page_limits.max_visited_keys or count >= max_count:
             return ReadPage([], _encode_token(revision, key, query.reverse), revision, count, keys_visited)
         count += 1
     return ReadPage([], None, revision, count, keys_visited)
@@ -174,25 +174,25 @@ def _start_scan(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyK
 
 # ---------------------------------------------------------------- continue tokens
 
-_TOKEN_FORMAT = 1
-_TOKEN_FIELDS = 4
+_TOKEN_FORMAT_VERSION = 1
+_TOKEN_FIELD_COUNT = 4
 
 
 def _encode_token(revision: int, key: AnyKey, reverse: bool) -> bytes:
-    return codec.pack((_TOKEN_FORMAT, revision, key, reverse))
+    return codec.pack((_TOKEN_FORMAT_VERSION, revision, key, reverse))
 
 
 def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
     assert query.token is not None
     try:
-        fields = codec.unpack(query.token, _TOKEN_FIELDS)
+        fields = codec.unpack(query.token, _TOKEN_FIELD_COUNT)
     except codec.Malformed:
         fields = None
-    if type(fields) is tuple and len(fields) == _TOKEN_FIELDS:
+    if type(fields) is tuple and len(fields) == _TOKEN_FIELD_COUNT:
         token_format, revision, packed_key, reverse = fields
         if (
             type(token_format) is type(revision) is int
-            and token_format == _TOKEN_FORMAT
+            and token_format == _TOKEN_FORMAT_VERSION
             and revision >= 1
             and isinstance(packed_key, (str, bytes))
             and reverse is query.reverse
@@ -203,8 +203,8 @@ def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
     raise InvalidArgument("the continue token is not from an earlier page of this read")
 
 
-def _decode_key(field: str | bytes) -> AnyKey:
-    return field if isinstance(field, str) else to_key(field)
+def _decode_key(packed_key: str | bytes) -> AnyKey:
+    return packed_key if isinstance(packed_key, str) else to_key(packed_key)
 
 
 # ---------------------------------------------------------------- request handlers
@@ -250,7 +250,7 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
 
 
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
-    draft = ReadDraft(history, page_limits.max_count_keys)
+    draft = ReadTxnDraft(history, page_limits.max_count_keys)
     result = draft.execute_txn(op)
     return result, draft.records_visited + count_items(op.then + op.else_), draft.bytes_returned, None
 

@@ -20,19 +20,21 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, VALUE, WireRecord
 Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 """(key, value, create_revision, mod_revision, version, lease, created_at_ms)"""
 
-OVERHEAD_BYTES = 320
+RECORD_OVERHEAD_BYTES = 320
 """Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""
 
 _WIRE_OVERHEAD_BYTES = 48
 """Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
 
 
-def next_version(old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int) -> Record:
-    """Return the record after a write at `revision`. `old` is the current record, or None for a new key."""
-    if old is None:
+def next_version(
+    old_record: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int
+) -> Record:
+    """Return the record after a write at `revision`. `old_record` is the current record, or None for a new key."""
+    if old_record is None:
         return (key, value, revision, revision, 1, lease, wall_ms)
     # Reuse the old key object, so that memory holds one string per key, however often it is written.
-    key, _, create_revision, _, version, _, created_at_ms = old
+    key, _, create_revision, _, version, _, created_at_ms = old_record
     return (key, value, create_revision, revision, version + 1, lease, created_at_ms)
 
 
@@ -41,17 +43,17 @@ def tombstone(key: AnyKey, revision: int) -> Record:
     return (key, None, 0, revision, 0, 0, 0)
 
 
-def record_cost(record: Record) -> int:
+def record_state_bytes(record: Record) -> int:
     """How much `record` adds to the size of the state. A key that is a string counts in characters, not in bytes."""
     value = record[VALUE]
-    return OVERHEAD_BYTES + len(record[KEY]) + (0 if value is None else len(value))
+    return RECORD_OVERHEAD_BYTES + len(record[KEY]) + (0 if value is None else len(value))
 
 
 def wire_bytes(record: WireRecord) -> int:
     """Upper bound of the size of `record` in a message."""
     key, value = record[KEY], record[VALUE]
-    size = len(key) if key.isascii() else key_size(key)
-    return _WIRE_OVERHEAD_BYTES + size + (0 if value is None else len(value))
+    key_byte_count = len(key) if key.isascii() else key_size(key)
+    return _WIRE_OVERHEAD_BYTES + key_byte_count + (0 if value is None else len(value))
 
 
 def without_value(record: Record) -> Record:

@@ -33,52 +33,58 @@ from danube_raft.wire.arguments import (
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, prefix_end, prefix_range, to_key
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, VALUE
 
-_CANDIDATE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
+_RESERVABLE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
 """Only keys with one of these prefixes can be reserved."""
-_CANDIDATE_PREFIX_BYTES: Final = tuple(map(str.encode, _CANDIDATE_PREFIXES))
+_ENCODED_RESERVABLE_PREFIXES: Final = tuple(map(str.encode, _RESERVABLE_PREFIXES))
 
 
 class ReservedKeys:
     """The reserved keys of one feature level."""
 
-    __slots__ = ("_mark_prefix", "_prefixes", "user_prefix")
+    __slots__ = ("_counter_mark_prefix", "_prefixes", "user_prefix")
 
-    def __init__(self, prefixes: tuple[str, ...], user_prefix: str, mark_prefix: str) -> None:
+    def __init__(self, prefixes: tuple[str, ...], user_prefix: str, counter_mark_prefix: str) -> None:
         self._prefixes = prefixes
-        self._mark_prefix = mark_prefix
+        self._counter_mark_prefix = counter_mark_prefix
         """The prefix of counter marks, or "" if this level has none."""
         self.user_prefix = user_prefix
         """The prefix of the users' records."""
 
-    def mark_key(self, counter: str) -> str | None:
+    def counter_mark_key(self, counter: str) -> str | None:
         """Return the key of a counter's mark, or None if this level has no marks."""
-        return self._mark_prefix + counter if self._mark_prefix else None
+        return self._counter_mark_prefix + counter if self._counter_mark_prefix else None
 
     def covers(self, history: History, key: AnyKey) -> bool:
         """Whether this key is reserved."""
         if not (
-            key.startswith(_CANDIDATE_PREFIXES) if isinstance(key, str) else key.startswith(_CANDIDATE_PREFIX_BYTES)
+            key.startswith(_RESERVABLE_PREFIXES)
+            if isinstance(key, str)
+            else key.startswith(_ENCODED_RESERVABLE_PREFIXES)
         ):
             return False
         if has_prefix(key, self._prefixes):
             return True
-        if not self._mark_prefix or not isinstance(key, str) or not key.startswith(COUNTERS_PREFIX):
+        if not self._counter_mark_prefix or not isinstance(key, str) or not key.startswith(COUNTERS_PREFIX):
             return False
-        return self._mark_prefix + key.removeprefix(COUNTERS_PREFIX) in history.records
+        return self._counter_mark_prefix + key.removeprefix(COUNTERS_PREFIX) in history.records
 
     def count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Count the reserved keys in [start, end)."""
         total = sum([history.count(*_clip_to_prefix(prefix, start, end)) for prefix in self._prefixes])
-        if self._mark_prefix:
-            first, last = _clip_to_prefix(COUNTERS_PREFIX, start, end)
-            total += history.count(self._to_mark_bound(first), self._to_mark_bound(last)) if first < last else 0
+        if self._counter_mark_prefix:
+            counters_start, counters_end = _clip_to_prefix(COUNTERS_PREFIX, start, end)
+            total += (
+                history.count(self._to_counter_mark_bound(counters_start), self._to_counter_mark_bound(counters_end))
+                if counters_start < counters_end
+                else 0
+            )
         return total
 
-    def _to_mark_bound(self, bound: AnyKey) -> AnyKey:
+    def _to_counter_mark_bound(self, bound: AnyKey) -> AnyKey:
         """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
         if not has_prefix(bound, COUNTERS_PREFIX):
-            return prefix_end(self._mark_prefix) or ""
-        return to_key(self._mark_prefix.encode() + key_bytes(bound)[len(COUNTERS_PREFIX) :])
+            return prefix_end(self._counter_mark_prefix) or ""
+        return to_key(self._counter_mark_prefix.encode() + key_bytes(bound)[len(COUNTERS_PREFIX) :])
 
     def unreserved_keys(self, history: History, start: AnyKey, end: AnyKey | None) -> list[AnyKey]:
         """The keys in this span that are not reserved."""
@@ -113,9 +119,9 @@ class ReservedKeys:
             raise InvalidArgument(details=RESERVED_KEY)
         new_values = {self.user_prefix + name: history.records[old_layout.user_prefix + name][VALUE] for name in users}
         for key in history.keys(*prefix_range(COUNTERS_PREFIX)):
-            mark = self.mark_key(str(key).removeprefix(COUNTERS_PREFIX))
-            if mark is not None:
-                new_values[mark] = b""
+            counter_mark_key = self.counter_mark_key(str(key).removeprefix(COUNTERS_PREFIX))
+            if counter_mark_key is not None:
+                new_values[counter_mark_key] = b""
         revision = history.revision + 1
         for new_key, value in new_values.items():
             history.put(None, next_version(None, new_key, value or b"", revision, 0, wall_ms))
@@ -141,7 +147,7 @@ def count_internal_keys(history: History) -> int:
     return sum([history.count(*prefix_range(prefix)) for prefix in RESERVED_PREFIXES])
 
 
-def is_level_held(history: History, level: int) -> bool:
+def is_feature_level_pinned(history: History, level: int) -> bool:
     """Whether keys keep the cluster at its feature level `level`."""
     return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and count_internal_keys(history) > 0)
 
@@ -153,10 +159,10 @@ def _clip_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[Any
     return max(start, prefix), upper_bound if end is None else min(end, upper_bound)
 
 
-_LEVEL_1 = ReservedKeys((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
-_LEVEL_2 = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
+_LEVEL_1_RESERVED_KEYS = ReservedKeys((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
+_LEVEL_2_RESERVED_KEYS = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
 
 
 def reserved_keys_at(level: int) -> ReservedKeys:
     """Return the reserved keys of a feature level."""
-    return _LEVEL_1 if level < 2 else _LEVEL_2
+    return _LEVEL_1_RESERVED_KEYS if level < 2 else _LEVEL_2_RESERVED_KEYS

@@ -28,10 +28,10 @@ from danube_raft.kv.record import Record, tombstone
 from danube_raft.kv.reserved import reserved_keys_at
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
-    BLOCK_ITEMS,
     FORMAT,
+    MAX_BLOCK_ITEMS,
     MAX_ITEM_BYTES,
-    SECTIONS,
+    SECTION_NAMES,
     ClusterSection,
     SnapshotHeader,
     cluster_item_count,
@@ -44,7 +44,7 @@ from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.records import KEY, VALUE
 
 _Block = WireArray
-"""Up to `BLOCK_ITEMS` items of one section."""
+"""Up to `MAX_BLOCK_ITEMS` items of one section."""
 
 
 def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = lambda _: None) -> Machine:
@@ -58,14 +58,14 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
     first_chunk = next(nonempty_chunks, b"\0")
     if first_chunk[0] != FORMAT:
         _reject_format(first_chunk[0])
-    decoder = codec.StreamDecoder(BLOCK_ITEMS, MAX_ITEM_BYTES)
+    decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
-        objects = list(chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))))
+        decoded_objects = list(chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))))
         decoder.finish()
     except Malformed as error:
         raise Corrupt(f"the snapshot is corrupt at byte {decoder.consumed_bytes + 1}: {error}") from None
     try:
-        return _restore_machine(objects, report_progress)
+        return _restore_machine(decoded_objects, report_progress)
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(
             f"the snapshot matches its checksums, but this version cannot read the state in it: {error}"
@@ -78,15 +78,17 @@ def _reject_format(format_version: int) -> None:
     raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
 
 
-def _restore_machine(objects: list[Any], report_progress: Callable[[int], None]) -> Machine:
-    fields, *blocks = objects
-    header = SnapshotHeader(*fields)
+def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int], None]) -> Machine:
+    header_fields, *blocks = decoded_objects
+    header = SnapshotHeader(*header_fields)
     check_feature_level(header.feature_level)
-    sections: list[list[_Block]] = [[] for _ in SECTIONS]
+    sections: list[list[_Block]] = [[] for _ in SECTION_NAMES]
     for section, block in blocks:
         sections[section].append(block)
-    absent_counts = (0,) * (len(SECTIONS) - section_count(header.feature_level))
-    for name, section_blocks, expected_count in zip(SECTIONS, sections, (*header.counts, *absent_counts), strict=True):
+    absent_section_counts = (0,) * (len(SECTION_NAMES) - section_count(header.feature_level))
+    for name, section_blocks, expected_count in zip(
+        SECTION_NAMES, sections, (*header.counts, *absent_section_counts), strict=True
+    ):
         item_count = sum(map(len, section_blocks))
         expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
     block_counter = count()
@@ -117,36 +119,40 @@ def _restore_machine(objects: list[Any], report_progress: Callable[[int], None])
     machine.configuration = header.configuration
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
-    cluster = _read_cluster(list(cluster_items), header.feature_level) if header.feature_level >= 3 else None
-    gap_revision = 0 if cluster is None else cluster.oldest_revision
+    cluster_section = (
+        _parse_cluster_section(list(cluster_items), header.feature_level) if header.feature_level >= 3 else None
+    )
+    gap_revision = 0 if cluster_section is None else cluster_section.oldest_revision
     machine.history = _restore_history(header, records, past_versions, events, gap_revision)
     machine.reserved = reserved_keys_at(header.feature_level)
     machine.users = Users.from_history(machine.history, machine.reserved.user_prefix)
-    if cluster is not None:
-        _restore_cluster(machine, accounts, roles, cluster)
+    if cluster_section is not None:
+        _restore_cluster(machine, accounts, roles, cluster_section)
     machine.leases = _restore_leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _restore_sessions(sessions, results)
     machine.alarms = Alarms(alarms)
     machine.origins = {node: (boot_epoch, seq) for node, boot_epoch, seq in origins}
-    sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
-    expected = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
-    expect(sizes == expected, f"the sizes of the state are {sizes}, not {expected}")
+    restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
+    expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
+    expect(restored_sizes == expected_sizes, f"the sizes of the state are {restored_sizes}, not {expected_sizes}")
     return machine
 
 
-def _read_cluster(items: list[Any], feature_level: int) -> ClusterSection:
+def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSection:
     expected_count = cluster_item_count(feature_level)
     expect(len(items) == expected_count, f"section 'cluster' has {len(items)} items, not {expected_count}")
     return ClusterSection(*items)
 
 
-def _restore_cluster(machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], cluster: ClusterSection) -> None:
-    """Restore the accounts, the roles and the items of the section CLUSTER."""
-    machine.etcd_urls = dict(cluster.etcd_urls)
-    machine.wall_ms = cluster.wall_ms
-    machine.unconfirmed_members = set(cluster.unconfirmed_members)
-    machine.has_user_copies = cluster.has_user_copies
-    machine.users.attach_accounts(_restore_accounts(accounts, roles, cluster))
+def _restore_cluster(
+    machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection
+) -> None:
+    """Restore the accounts, the roles and the items of the cluster section."""
+    machine.etcd_urls = dict(cluster_section.etcd_urls)
+    machine.wall_ms = cluster_section.wall_ms
+    machine.unconfirmed_members = set(cluster_section.unconfirmed_members)
+    machine.has_user_copies = cluster_section.has_user_copies
+    machine.users.attach_accounts(_restore_accounts(accounts, roles, cluster_section))
 
 
 def _restore_record(fields: Any) -> Record:
@@ -159,7 +165,7 @@ def _restore_history(
     header: SnapshotHeader,
     records: dict[AnyKey, Record],
     past_versions: Iterable[Record],
-    items: Iterable[Any],
+    event_items: Iterable[Any],
     gap_revision: int,
 ) -> History:
     deleted_keys: dict[AnyKey, AnyKey] = {}
@@ -175,7 +181,7 @@ def _restore_history(
         key = intern_key(version[KEY])
         chains[key] = [(key, *version[VALUE:])]
     events: list[Record] = []
-    for item in items:
+    for item in event_items:
         if type(item) is not tuple:
             events.append(records[item])
             continue
@@ -186,26 +192,33 @@ def _restore_history(
     return History.restore(header.revision, header.compaction_revision, records, chains, events, gap_revision)
 
 
-def _restore_leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]) -> Leases:
+def _restore_leases(
+    next_id: int, lease_items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]
+) -> Leases:
     leases = []
-    for *fields, key_count in items:
+    for *fields, key_count in lease_items:
         lease = LeaseState(*fields)
         lease.keys = {records[key][KEY]: None for key in islice(keys, key_count)}
         leases.append(lease)
     return Leases.restore(next_id, leases)
 
 
-def _restore_accounts(items: Iterable[Any], roles: Iterable[Any], cluster: ClusterSection) -> Accounts:
+def _restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection) -> Accounts:
     accounts = Accounts()
-    accounts.by_name = {name: Account(*fields) for name, *fields in items}
+    accounts.by_name = {name: Account(*fields) for name, *fields in account_items}
     accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}
-    accounts.is_enabled, accounts.revision = cluster.is_auth_enabled, cluster.auth_revision
-    accounts.exposed_members = set(cluster.exposed_members)
+    accounts.is_enabled, accounts.revision = cluster_section.is_auth_enabled, cluster_section.auth_revision
+    accounts.exposed_members = set(cluster_section.exposed_members)
     return accounts
 
 
-def _restore_sessions(items: Iterable[Any], results: Iterator[Any]) -> Sessions:
+def _restore_sessions(session_items: Iterable[Any], results: Iterator[Any]) -> Sessions:
     return Sessions.restore(
-        (client_id, used_ms, low_water, {serial: tuple(result) for serial, *result in islice(results, result_count)})
-        for client_id, used_ms, low_water, result_count in items
+        (
+            client_id,
+            last_used_ms,
+            low_water,
+            {serial: tuple(result) for serial, *result in islice(results, result_count)},
+        )
+        for client_id, last_used_ms, low_water, result_count in session_items
     )

@@ -29,17 +29,17 @@ The only field of an error is its details. Fields are plain values, or tuples of
 RESULT_STATUS: Final = 0
 RESULT_FIELDS: Final = 2
 
-VALUE_BYTES = 40
+VALUE_OVERHEAD_BYTES = 40
 """Memory charged for each value in a nested field, in addition to the length of a string. It is chosen so that a record
 costs as much here as in the history (see `kv/record.py`)."""
 
-TOO_MANY_KEYS = "too many keys below the lock"
+TOO_MANY_LOCK_KEYS = "too many keys below the lock"
 NO_SUCH_KEY = "no such key"
-NO_COUNTER = "no counter"
+KEY_IS_NOT_A_COUNTER = "no counter"
 RESERVED_KEY = "reserved key"
-ALARM = "alarm"
+ALARM_ACTIVE = "alarm"
 TOO_MANY_ALARMS = "too many alarms"
-LEASE_KEYS = "lease keys"
+LEASE_KEYS_DENIED = "lease keys"
 """Rejection details. They are part of the replicated state and must never change."""
 
 READ_LIMIT_MESSAGE = (
@@ -58,16 +58,17 @@ EXPOSED_NODE_MESSAGE = (
 )
 
 _MESSAGES_BY_DETAILS = {
-    TOO_MANY_KEYS: f"the limit of {limits.MAX_LOCK_KEYS} keys under the lock's name is reached: choose a name with "
-    "no other keys under it",
+    TOO_MANY_LOCK_KEYS: f"the limit of {limits.MAX_KEYS_PER_LOCK} keys under the lock's name is reached: choose a "
+    "name with no other keys under it",
     NO_SUCH_KEY: "a put cannot keep the value or lease of a key that does not exist",
-    NO_COUNTER: "an ordinary key already has this counter's name: choose another counter name, or delete the key",
+    KEY_IS_NOT_A_COUNTER: "an ordinary key already has this counter's name: choose another counter name, or "
+    "delete the key",
     RESERVED_KEY: "the key is reserved: only allocate_id may write a counter, and /danube-raft/ holds the store's "
     "internal records",
     TOO_MANY_ALARMS: f"the limit of {limits.MAX_ALARMS} active alarms is reached",
-    accounts.NO_USER: "there is no such user",
+    accounts.NO_SUCH_USER: "there is no such user",
     accounts.USER_EXISTS: "the user already exists",
-    accounts.NO_ROLE: "there is no such role",
+    accounts.NO_SUCH_ROLE: "there is no such role",
     accounts.ROLE_EXISTS: "the role already exists",
     accounts.ROLE_NOT_GRANTED: "the user does not have that role",
     accounts.PERMISSION_NOT_GRANTED: "the role has no permission for exactly that range",
@@ -76,13 +77,13 @@ _MESSAGES_BY_DETAILS = {
     accounts.NO_ROOT_ROLE: "enabling authentication requires the user root to have the role root: grant it first",
     accounts.ROOT_REQUIRED: "the user root and its role root must exist while authentication is enabled",
     accounts.MEMBER_EXPOSED: EXPOSED_NODE_MESSAGE,
-    accounts.LIMIT_REACHED: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, "
-    f"{limits.MAX_ROLES} roles, {limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS} permissions "
-    "per role",
-    users.OWNER_HAS_KEY: "this key owner already has an access key: remove it first, or choose another name",
-    users.KEY_IN_USE: "this access key already belongs to another key owner: generate a separate key for each",
+    accounts.ACCOUNT_LIMIT_REACHED: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, "
+    f"{limits.MAX_ROLES} roles, {limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS_PER_ROLE} "
+    "permissions per role",
+    users.OWNER_HAS_ACCESS_KEY: "this key owner already has an access key: remove it first, or choose another name",
+    users.ACCESS_KEY_IN_USE: "this access key already belongs to another key owner: generate a separate key for each",
     users.TOO_MANY_USERS: f"the limit of {limits.MAX_USERS} users is reached",
-    users.TOO_MANY_KEYS: f"the user has reached the limit of {limits.MAX_ACCESS_KEYS} access keys",
+    users.TOO_MANY_ACCESS_KEYS: f"the user has reached the limit of {limits.MAX_ACCESS_KEYS} access keys",
 }
 
 
@@ -91,7 +92,7 @@ def rejection_result(error: errors.DanubeRaftError, revision: int) -> Result:
     return error.code, revision, (error.details,)
 
 
-def nested_bytes(fields: WireArray) -> int:
+def nested_field_bytes(fields: WireArray) -> int:
     """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none."""
     return sum([_value_bytes(field) for field in fields if type(field) is tuple])
 
@@ -113,10 +114,14 @@ def iter_records(fields: WireArray) -> Iterator[Record]:
 
 
 def _value_bytes(value: Any) -> int:
-    kind = type(value)
-    if kind is tuple:
-        return VALUE_BYTES + sum(map(_value_bytes, value))
-    return VALUE_BYTES + len(value) if kind is str or kind is bytes or kind is ByteKey else VALUE_BYTES
+    value_type = type(value)
+    if value_type is tuple:
+        return VALUE_OVERHEAD_BYTES + sum(map(_value_bytes, value))
+    return (
+        VALUE_OVERHEAD_BYTES + len(value)
+        if value_type is str or value_type is bytes or value_type is ByteKey
+        else VALUE_OVERHEAD_BYTES
+    )
 
 
 _MESSAGES_BY_CODE = {
@@ -163,9 +168,9 @@ def error_message(code: int, details: Any) -> str:
             )
         case errors.Overloaded.code, "share":
             return (
-                f"clients with this access key have reached the limit of {limits.MAX_SESSIONS_PER_KEY} sessions, "
-                "each of which expires ten minutes after its last write: reuse one open store per application instead "
-                "of opening one for each write"
+                f"clients with this access key have reached the limit of {limits.MAX_SESSIONS_PER_ACCESS_KEY} "
+                "sessions, each of which expires ten minutes after its last write: reuse one open store per "
+                "application instead of opening one for each write"
             )
         case errors.Overloaded.code, low_water:
             return f"too many writes have started since the write with serial {low_water}: complete older writes first"

@@ -31,56 +31,62 @@ from typing import Final, final
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
-from danube_raft.kv.results import RESULT_FIELDS, Result, nested_bytes, without_records
+from danube_raft.kv.results import RESULT_FIELDS, Result, nested_field_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 from danube_raft.wire.commands import SESSION_KEY, SessionId
 
-PER_KEY_LIMIT = "share"
+ACCESS_KEY_LIMIT_DETAILS = "share"
 """Rejection details for an access key that has reached its session limit. Must never change."""
 
 CompactSession = tuple[int, int, Result]
 """The compact form of a session with one write in flight: (used_ms, serial, result). Its low-water mark is that
 serial, and the result contains no records.
 
-Between commands, a session is a tuple if and only if `_to_compact` converts it to one. Its form therefore depends only
-on its content, and is the same on a replica that has loaded a snapshot. This matters because the two forms free the
-previous result at different points, which can determine whether a put still fits into a full store."""
-_USED_MS: Final = 0
-_SERIAL: Final = 1
-_RESULT: Final = 2
+Between commands, a session is a tuple if and only if `_to_compact_session` converts it to one. Its form therefore
+depends only on its content, and is the same on a replica that has loaded a snapshot. This matters because the two forms
+free the previous result at different points, which can determine whether a put still fits into a full store."""
+_LAST_USED_MS_FIELD: Final = 0
+_SERIAL_FIELD: Final = 1
+_RESULT_FIELD: Final = 2
 
 
 @final
 class SessionState:
     """The cached results of one client."""
 
-    __slots__ = ("low_water", "results", "sizes", "used_ms")
+    __slots__ = ("last_used_ms", "low_water", "nested_bytes_by_serial", "results")
 
-    def __init__(self, used_ms: int, low_water: int = 0) -> None:
-        self.used_ms = used_ms
+    def __init__(self, last_used_ms: int, low_water: int = 0) -> None:
+        self.last_used_ms = last_used_ms
         """Cluster time of the last write."""
         self.low_water = low_water
         """The highest low-water mark so far. Results of lower serials have been discarded."""
         self.results: dict[int, Result] = {}
-        self.sizes: dict[int, int] = {}
+        self.nested_bytes_by_serial: dict[int, int] = {}
         """The size that each result's nested tuples add to the state, by serial. Other results have no entry."""
 
 
 class Sessions:
     """All sessions, least recently used first. A write removes its session and reinserts it at the end."""
 
-    __slots__ = ("_by_id", "_counts_by_key", "_evictable_at_ms", "_idle_at_ms", "cached_bytes")
+    __slots__ = (
+        "_by_id",
+        "_earliest_eviction_ms",
+        "_next_idle_expiry_ms",
+        "_session_count_by_access_key",
+        "cached_bytes",
+    )
 
     def __init__(self) -> None:
         self._by_id: dict[SessionId, CompactSession | SessionState] = {}
         self.cached_bytes = 0
         """The size that all cached results add to the state."""
-        self._idle_at_ms = 0
+        self._next_idle_expiry_ms = 0
         """No session is idle before this cluster time."""
-        self._evictable_at_ms = 0
+        self._earliest_eviction_ms = 0
         """No session can be evicted before this cluster time."""
-        self._counts_by_key: Counter[str] = Counter()
+        self._session_count_by_access_key: Counter[str] = Counter()
         """Number of sessions per user public key."""
 
     @classmethod
@@ -91,13 +97,13 @@ class Sessions:
         return table
 
     def _insert(self, sessions: Iterable[tuple[SessionId, int, int, dict[int, Result]]]) -> None:
-        for session_id, used_ms, low_water, results in sessions:
-            session = SessionState(used_ms, low_water)
+        for session_id, last_used_ms, low_water, results in sessions:
+            session = SessionState(last_used_ms, low_water)
             for serial, result in results.items():
                 self._add_result(session, serial, result)
-            self._by_id[session_id] = _to_compact(session)
+            self._by_id[session_id] = _to_compact_session(session)
             if type(session_id) is tuple:
-                self._counts_by_key[session_id[SESSION_KEY]] += 1
+                self._session_count_by_access_key[session_id[SESSION_KEY]] += 1
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -106,10 +112,10 @@ class Sessions:
         """Yield (session ID, used_ms, low-water mark, results by serial) of each session, oldest first."""
         for session_id, session in self._by_id.items():
             if isinstance(session, tuple):
-                used_ms, serial, result = session
-                yield session_id, used_ms, serial, {serial: result}
+                last_used_ms, serial, result = session
+                yield session_id, last_used_ms, serial, {serial: result}
             else:
-                yield session_id, session.used_ms, session.low_water, session.results
+                yield session_id, session.last_used_ms, session.low_water, session.results
 
     def reallocate(self) -> None:
         """Replace every session by an equal copy, so that the memory of deleted records can be released.
@@ -118,26 +124,28 @@ class Sessions:
         being deleted are scattered over its arenas. The copies are allocated after the originals are freed, so they
         fill arenas that are in use anyway.
         """
-        packed = [codec.pack((*head, *results.items())) for *head, results in self.export()]
+        packed_sessions = [
+            codec.pack((*session_fields, *results.items())) for *session_fields, results in self.export()
+        ]
         self._by_id.clear()
-        self._counts_by_key.clear()
+        self._session_count_by_access_key.clear()
         self.cached_bytes = 0
         # Only a full collection empties the interpreter's free lists, from which the copies would get the same
         # addresses again.
         gc.collect()
         self._insert(
-            (session_id, used_ms, low_water, dict(results))
-            for session_id, used_ms, low_water, *results in map(codec.unpack, packed)
+            (session_id, last_used_ms, low_water, dict(results))
+            for session_id, last_used_ms, low_water, *results in map(codec.unpack, packed_sessions)
         )
 
     def drop_idle(self, now_ms: int) -> None:
-        """Drop the sessions without a write for `SESSION_IDLE_MS` of cluster time."""
-        if now_ms < self._idle_at_ms:
+        """Drop the sessions without a write for `SESSION_IDLE_TIMEOUT_MS` of cluster time."""
+        if now_ms < self._next_idle_expiry_ms:
             return
         idle_ids = []
         for session_id, session in self._by_id.items():
-            self._idle_at_ms = _used_ms(session) + limits.SESSION_IDLE_MS
-            if now_ms < self._idle_at_ms:
+            self._next_idle_expiry_ms = _last_used_ms(session) + limits.SESSION_IDLE_TIMEOUT_MS
+            if now_ms < self._next_idle_expiry_ms:
                 break
             idle_ids.append(session_id)
         for session_id in idle_ids:
@@ -148,21 +156,25 @@ class Sessions:
 
         Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
         """
-        existing = self._by_id.get(session_id)
-        if type(existing) is tuple and existing[_SERIAL] < serial == low_water:
+        existing_session = self._by_id.get(session_id)
+        if type(existing_session) is tuple and existing_session[_SERIAL_FIELD] < serial == low_water:
             return None
-        session = self._create(session_id, now_ms) if existing is None else _to_full(self._by_id.pop(session_id))
-        session.used_ms = now_ms
+        session = (
+            self._create(session_id, now_ms)
+            if existing_session is None
+            else _to_full_session(self._by_id.pop(session_id))
+        )
+        session.last_used_ms = now_ms
         if low_water > session.low_water:
             self._discard_results(session, low_water)
-        cached_result, distance = session.results.get(serial), serial - session.low_water
-        if cached_result is None and 0 <= distance < shared.SESSION_SERIALS:
+        cached_result, distance_from_low_water = session.results.get(serial), serial - session.low_water
+        if cached_result is None and 0 <= distance_from_low_water < shared.SESSION_SERIALS:
             self._by_id[session_id] = session
             return None
-        self._by_id[session_id] = _to_compact(session)
-        if distance < 0:
+        self._by_id[session_id] = _to_compact_session(session)
+        if distance_from_low_water < 0:
             raise StaleSerial(details=session.low_water)
-        if distance >= shared.SESSION_SERIALS:
+        if distance_from_low_water >= shared.SESSION_SERIALS:
             raise Overloaded(details=session.low_water)
         return cached_result
 
@@ -170,14 +182,14 @@ class Sessions:
         """Return the cached result of a write, if there is one. Unlike `deduplicate`, this changes nothing."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return session[_RESULT] if session[_SERIAL] == serial else None
+            return session[_RESULT_FIELD] if session[_SERIAL_FIELD] == serial else None
         return None if session is None else session.results.get(serial)
 
     def has_seen(self, session_id: SessionId, serial: int) -> bool:
         """Whether the write with this serial was or may have been applied: its result is cached or below the mark."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return serial <= session[_SERIAL]
+            return serial <= session[_SERIAL_FIELD]
         return session is not None and (serial < session.low_water or serial in session.results)
 
     def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
@@ -187,72 +199,77 @@ class Sessions:
             if tuple not in map(type, result[RESULT_FIELDS]):
                 self._by_id[session_id] = (now_ms, serial, result)
                 return
-            session = _to_full(session)
-            session.used_ms = now_ms
+            session = _to_full_session(session)
+            session.last_used_ms = now_ms
             self._discard_results(session, serial)
         self._add_result(session, serial, result)
-        self._by_id[session_id] = _to_compact(session)
+        self._by_id[session_id] = _to_compact_session(session)
 
     def _add_result(self, session: SessionState, serial: int, result: Result) -> None:
-        self.cached_bytes += limits.CACHED_RESULT_BYTES
-        size = nested_bytes(result[RESULT_FIELDS])
+        self.cached_bytes += limits.CACHED_RESULT_OVERHEAD_BYTES
+        size = nested_field_bytes(result[RESULT_FIELDS])
         if size > limits.MAX_CACHED_RESULT_BYTES:
             result = without_records(result)
         elif size:
-            session.sizes[serial] = size
+            session.nested_bytes_by_serial[serial] = size
             self.cached_bytes += size
         session.results[serial] = result
 
     def _create(self, session_id: SessionId, now_ms: int) -> SessionState:
-        if type(session_id) is tuple and self._counts_by_key[session_id[SESSION_KEY]] >= limits.MAX_SESSIONS_PER_KEY:
-            raise Overloaded(details=PER_KEY_LIMIT)
+        if (
+            type(session_id) is tuple
+            and self._session_count_by_access_key[session_id[SESSION_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
+        ):
+            raise Overloaded(details=ACCESS_KEY_LIMIT_DETAILS)
         if len(self._by_id) >= limits.MAX_SESSIONS:
-            if now_ms < self._evictable_at_ms:
+            if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
-            oldest = next(iter(self._by_id))
-            self._evictable_at_ms = _used_ms(self._by_id[oldest]) + shared.WRITE_SETTLED_MS
-            if now_ms < self._evictable_at_ms:
+            oldest_session_id = next(iter(self._by_id))
+            self._earliest_eviction_ms = _last_used_ms(self._by_id[oldest_session_id]) + shared.WRITE_SETTLED_MS
+            if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
-            self._drop(oldest)
+            self._drop(oldest_session_id)
         if type(session_id) is tuple:
-            self._counts_by_key[session_id[SESSION_KEY]] += 1
+            self._session_count_by_access_key[session_id[SESSION_KEY]] += 1
         return SessionState(now_ms)
 
     def _discard_results(self, session: SessionState, low_water: int) -> None:
-        results, sizes = session.results, session.sizes
+        results, nested_bytes_by_serial = session.results, session.nested_bytes_by_serial
         stale_serials: Collection[int] = range(session.low_water, low_water)
         if len(stale_serials) > len(results):
             stale_serials = [serial for serial in results if serial < low_water]
         for serial in stale_serials:
             if results.pop(serial, None) is not None:
-                self.cached_bytes -= limits.CACHED_RESULT_BYTES + sizes.pop(serial, 0)
+                self.cached_bytes -= limits.CACHED_RESULT_OVERHEAD_BYTES + nested_bytes_by_serial.pop(serial, 0)
         session.low_water = low_water
 
     def _drop(self, session_id: SessionId) -> None:
-        session = _to_full(self._by_id.pop(session_id))
-        self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_BYTES + sum(session.sizes.values())
+        session = _to_full_session(self._by_id.pop(session_id))
+        self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_OVERHEAD_BYTES + sum(
+            session.nested_bytes_by_serial.values()
+        )
         if type(session_id) is tuple:
-            self._counts_by_key[session_id[SESSION_KEY]] -= 1
-            if not self._counts_by_key[session_id[SESSION_KEY]]:
-                del self._counts_by_key[session_id[SESSION_KEY]]
+            self._session_count_by_access_key[session_id[SESSION_KEY]] -= 1
+            if not self._session_count_by_access_key[session_id[SESSION_KEY]]:
+                del self._session_count_by_access_key[session_id[SESSION_KEY]]
 
 
-def _used_ms(session: CompactSession | SessionState) -> int:
-    return session[_USED_MS] if isinstance(session, tuple) else session.used_ms
+def _last_used_ms(session: CompactSession | SessionState) -> int:
+    return session[_LAST_USED_MS_FIELD] if isinstance(session, tuple) else session.last_used_ms
 
 
-def _to_compact(session: SessionState) -> CompactSession | SessionState:
+def _to_compact_session(session: SessionState) -> CompactSession | SessionState:
     """Return the compact form of a session whose only result is at its low-water mark and has no nested tuples."""
     result = session.results.get(session.low_water)
-    if result is None or len(session.results) > 1 or session.sizes:
+    if result is None or len(session.results) > 1 or session.nested_bytes_by_serial:
         return session
-    return session.used_ms, session.low_water, result
+    return session.last_used_ms, session.low_water, result
 
 
-def _to_full(session: CompactSession | SessionState) -> SessionState:
+def _to_full_session(session: CompactSession | SessionState) -> SessionState:
     if isinstance(session, SessionState):
         return session
-    used_ms, serial, result = session
-    full_session = SessionState(used_ms, serial)
+    last_used_ms, serial, result = session
+    full_session = SessionState(last_used_ms, serial)
     full_session.results[serial] = result
     return full_session

@@ -6,23 +6,23 @@
 
 Sections appear in numerical order. The header contains the number of items in each section. The items are:
 
-    CURRENT      a record, in key order
-    PAST         a version at or below the compaction revision that a read may still need, in key order
-    EVENTS       a change above the compaction revision, in order: only the key if the change is that key's current
+    current      a record, in key order
+    past         a version at or below the compaction revision that a read may still need, in key order
+    events       a change above the compaction revision, in order: only the key if the change is that key's current
                  record, [key, revision] for a delete, otherwise the whole superseded version
-    LEASES       [id, ttl_ms, deadline_ms, private, owner, generation, number of keys], by id
-    LEASE_KEYS   a key: the sorted keys of the first lease, then those of the second, …
-    ORIGINS      [node id, boot epoch, batch seq], by node
-    SESSIONS     [client id or [public key, client id], used_ms, low-water mark, number of results], least recently
+    leases       [id, ttl_ms, deadline_ms, private, owner, generation, number of keys], by id
+    lease keys   a key: the sorted keys of the first lease, then those of the second, …
+    origins      [node id, boot epoch, batch seq], by node
+    sessions     [client id or [public key, client id], used_ms, low-water mark, number of results], least recently
                  used first
-    RESULTS      [serial, status, revision, fields]: those of the first session by serial, then those of the second, …
+    results      [serial, status, revision, fields]: those of the first session by serial, then those of the second, …
 
 From feature level 3 on, these follow:
 
-    ALARMS       [member id, kind], sorted
-    ACCOUNTS     [user, password hash or nil, secret, roles], by user
-    ROLES        [role, [key, range end, access] of each permission], by role
-    CLUSTER      the fields of `ClusterSection`
+    alarms       [member id, kind], sorted
+    accounts     [user, password hash or nil, secret, roles], by user
+    roles        [role, [key, range end, access] of each permission], by role
+    cluster      the fields of `ClusterSection`
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
@@ -49,19 +49,19 @@ from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 
 FORMAT = 1
 
-CURRENT: Final = 0
-PAST: Final = 1
-EVENTS: Final = 2
-LEASES: Final = 3
-LEASE_KEYS: Final = 4
-ORIGINS: Final = 5
-SESSIONS: Final = 6
-RESULTS: Final = 7
-ALARMS: Final = 8
-ACCOUNTS: Final = 9
-ROLES: Final = 10
-CLUSTER: Final = 11
-SECTIONS = (
+CURRENT_RECORDS_SECTION: Final = 0
+PAST_VERSIONS_SECTION: Final = 1
+EVENTS_SECTION: Final = 2
+LEASES_SECTION: Final = 3
+LEASE_KEYS_SECTION: Final = 4
+ORIGINS_SECTION: Final = 5
+SESSIONS_SECTION: Final = 6
+RESULTS_SECTION: Final = 7
+ALARMS_SECTION: Final = 8
+ACCOUNTS_SECTION: Final = 9
+ROLES_SECTION: Final = 10
+CLUSTER_SECTION: Final = 11
+SECTION_NAMES = (
     "present",
     "past",
     "events",
@@ -76,8 +76,8 @@ SECTIONS = (
     "cluster",
 )
 
-BLOCK_ITEMS = 4096
-BLOCK_BYTES = 512 << 10
+MAX_BLOCK_ITEMS = 4096
+MAX_BLOCK_BYTES = 512 << 10
 MAX_ITEM_BYTES = 64 << 20
 """Far above the size of any record, because a record fits in a message. A reader rejects larger items, so a writer must
 never produce one."""
@@ -110,7 +110,7 @@ class SnapshotHeader(NamedTuple):
 
 
 class ClusterSection(NamedTuple):
-    """The items of the section CLUSTER. Feature level 4 adds the fields that have defaults.
+    """The items of the cluster section. Feature level 4 adds the fields that have defaults.
 
     A new piece of replicated state that is small and not a key belongs at the end.
     """
@@ -153,8 +153,8 @@ def encode(machine: Machine) -> Iterator[bytes]:
         tuple(map(len, sections)),
         tuple(sorted(machine.etcd_urls.items())),
     )
-    packed = codec.pack(header if machine.etcd_urls and machine.feature_level < 3 else header[:-1])
-    return _encode_chunks(bytes((FORMAT,)) + packed, sections)
+    packed_header = codec.pack(header if machine.etcd_urls and machine.feature_level < 3 else header[:-1])
+    return _encode_chunks(bytes((FORMAT,)) + packed_header, sections)
 
 
 def _collect_sections(machine: Machine) -> list[list[Any]]:
@@ -163,7 +163,7 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
     records, compaction_revision = history.records, history.compaction_revision
     accounts = machine.users.accounts
     oldest_versions = [(key, chain[0]) for key, chain in history.chains.items()]
-    cluster = ClusterSection(
+    cluster_section = ClusterSection(
         is_auth_enabled=accounts.is_enabled,
         auth_revision=accounts.revision,
         exposed_members=sorted(accounts.exposed_members),
@@ -183,19 +183,22 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
         ],
         [key for lease in leases for key in sorted(lease.keys)],
         [(node, boot_epoch, seq) for node, (boot_epoch, seq) in sorted(machine.origins.items())],
-        [(client_id, used_ms, low_water, len(results)) for client_id, used_ms, low_water, results in sessions],
+        [
+            (client_id, last_used_ms, low_water, len(results))
+            for client_id, last_used_ms, low_water, results in sessions
+        ],
         [(serial, *result) for *_, results in sessions for serial, result in sorted(results.items())],
         list(machine.alarms.active),
         [(name, *account) for name, account in sorted(accounts.by_name.items())],
         sorted(accounts.roles.items()),
-        list(cluster[: cluster_item_count(machine.feature_level)]),
+        list(cluster_section[: cluster_item_count(machine.feature_level)]),
     ]
     return sections[: section_count(machine.feature_level)]
 
 
 def section_count(feature_level: int) -> int:
     """The number of sections in a snapshot of this feature level."""
-    return ALARMS if feature_level < 3 else len(SECTIONS)
+    return ALARMS_SECTION if feature_level < 3 else len(SECTION_NAMES)
 
 
 def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[AnyKey, int] | Record:
@@ -223,17 +226,17 @@ def _encode_blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
     size = 0
     block: list[bytes] = []
     for item in items:
-        packed = pack(item)
-        if block and (size + len(packed) > BLOCK_BYTES or len(block) == BLOCK_ITEMS):
+        packed_item = pack(item)
+        if block and (size + len(packed_item) > MAX_BLOCK_BYTES or len(block) == MAX_BLOCK_ITEMS):
             yield _pack_block(section, block)
             block, size = [], 0
-        block.append(packed)
-        size += len(packed)
+        block.append(packed_item)
+        size += len(packed_item)
     if block:
         yield _pack_block(section, block)
 
 
 def _pack_block(section: int, block: list[bytes]) -> bytes:
     assert len(block) > 1 or len(block[0]) <= MAX_ITEM_BYTES, "a snapshot item exceeds MAX_ITEM_BYTES"
-    head = (codec.array_header(2), codec.pack(section), codec.array_header(len(block)))
-    return b"".join((*head, *block))
+    block_header = (codec.array_header(2), codec.pack(section), codec.array_header(len(block)))
+    return b"".join((*block_header, *block))

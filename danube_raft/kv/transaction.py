@@ -1,7 +1,7 @@
 """Evaluates transactions without modifying the store.
 
-A `Draft` executes the steps and records each step's changes and result. The store is not modified during evaluation, so
-an error in any step rejects the whole transaction. `machine.py` then applies all recorded changes atomically, in one
+A `TxnDraft` executes the steps and records each step's changes and result. The store is not modified during evaluation,
+so an error in any step rejects the whole transaction. `machine.py` then applies all recorded changes atomically, in one
 revision.
 """
 
@@ -19,7 +19,7 @@ from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_at
-from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
+from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import level_2
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -60,9 +60,9 @@ from danube_raft.wire.transactions import (
     walk_steps,
 )
 
-_CHANGES_PER_RECORD = 16
+_CHANGES_PER_CHARGED_RECORD = 16
 """A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
-_RECORDS_PER_SPAN = 4
+_RECORDS_CHARGED_PER_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 
 
@@ -76,7 +76,7 @@ def read_limits(feature_level: int) -> tuple[int, int]:
 def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
     """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
     conditions = txn.compare
-    counts = []
+    record_estimates = []
     step_count = len(txn.then) + len(txn.else_)
     if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
         steps = list(walk_steps(txn.then, txn.else_))
@@ -86,21 +86,21 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                 conditions += step.compare
             elif isinstance(step, RangeStep):
                 if step.start is None or step.end != next_key(step.start):
-                    counts.append(_estimate_range(history, step))
+                    record_estimates.append(_estimate_range(history, step))
             elif isinstance(step, (DeleteRangeStep, DeletePrefixOp)):
                 if step_count > 1:
                     # Each later range has to count the keys that this step deletes.
-                    counts.append(_RECORDS_PER_SPAN * step_count)
+                    record_estimates.append(_RECORDS_CHARGED_PER_SPAN * step_count)
                 if isinstance(step, DeleteRangeStep) and step.prev:
-                    counts.append(history.count(step.start, step.end))
+                    record_estimates.append(history.count(step.start, step.end))
     for wire_condition in conditions:
         if len(wire_condition) == LONG_FORM:
             condition = parse_condition(wire_condition)
             if condition.end is not None:
-                counts.append(history.count(condition.key, condition.end or None))
+                record_estimates.append(history.count(condition.key, condition.end or None))
     if step_count > MAX_STEPS:
-        counts.append(step_count**2 // _CHANGES_PER_RECORD)
-    return min(sum(counts), MAX_READ_RECORDS) if counts else None
+        record_estimates.append(step_count**2 // _CHANGES_PER_CHARGED_RECORD)
+    return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
 
 
 def _estimate_range(history: History, step: RangeStep) -> int:
@@ -136,10 +136,10 @@ def _satisfies(record: Record | None, field: str, relation: str, expected: Any) 
     return RELATIONS[relation](actual, expected)
 
 
-class Draft:
+class TxnDraft:
     """The accumulated changes of a transaction while its steps are evaluated."""
 
-    _handlers: ClassVar[Handlers[Draft]] = {}
+    _handlers: ClassVar[Handlers[TxnDraft]] = {}
     """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
     def __init__(self, history: History, feature_level: int, wall_ms: int) -> None:
@@ -155,12 +155,12 @@ class Draft:
         self._history = history
         self._records = history.records
         self._feature_level = feature_level
-        self._reserved = reserved_keys_at(feature_level)
+        self._reserved_keys = reserved_keys_at(feature_level)
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
         self._max_records, self._max_bytes = read_limits(feature_level)
         self.records_visited = self.bytes_returned = 0
-        self._next_progress_at = PROGRESS_INTERVAL_KEYS
+        self._next_progress_record_count = PROGRESS_INTERVAL_KEYS
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
     def evaluate_conditions(self, conditions: Iterable[WireCondition]) -> bool:
@@ -177,7 +177,7 @@ class Draft:
             return _satisfies(self._records.get(key), field, relation, expected)
         range_key = None
         for range_key in self._history.keys(key, end or None):
-            self._charge(0)
+            self._charge_read_limit(0)
             if not _satisfies(self._records[range_key], field, relation, expected):
                 return False
         return range_key is not None or _satisfies(None, field, relation, expected)
@@ -200,7 +200,7 @@ class Draft:
     def deleted_keys(self, change: AnyKey | Span) -> Sequence[AnyKey]:
         """Return the keys that an item of `changes` deletes. All earlier items must already be applied."""
         if isinstance(change, tuple):
-            return self._reserved.unreserved_keys(self._history, *change)
+            return self._reserved_keys.unreserved_keys(self._history, *change)
         return (change,) if change in self._records else ()
 
     # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
@@ -212,23 +212,23 @@ class Draft:
         if lease and not step.keep_lease:
             self.leases.append(lease)
         if step.keep_value or step.keep_lease:
-            current = self._records.get(key)
-            if current is None or current[VALUE] is None:
+            current_record = self._records.get(key)
+            if current_record is None or current_record[VALUE] is None:
                 raise InvalidArgument(details=NO_SUCH_KEY)
-            value = current[VALUE] if step.keep_value else value
-            lease = current[LEASE] if step.keep_lease else lease
-        old, record = self._write(key, value, lease)
-        previous = self._charge_and_render(old) if step.prev and old is not None else None
-        return PutOpResult(self._revision, record[VERSION], previous)
+            value = current_record[VALUE] if step.keep_value else value
+            lease = current_record[LEASE] if step.keep_lease else lease
+        old_record, record = self._write(key, value, lease)
+        previous_record = self._charge_and_get_client_view(old_record) if step.prev and old_record is not None else None
+        return PutOpResult(self._revision, record[VERSION], previous_record)
 
     @DeleteOp.handler(_handlers)
     def _delete(self, step: DeleteOp) -> DeleteResult:
         self._check_not_reserved(step.key)
-        old = self._current_record(step.key)
-        if old is None:
+        old_record = self._current_record(step.key)
+        if old_record is None:
             return DeleteResult(0, None)
         self.changes[step.key] = None
-        return DeleteResult(1, self._charge_and_render(old) if step.prev else None)
+        return DeleteResult(1, self._charge_and_get_client_view(old_record) if step.prev else None)
 
     @DeletePrefixOp.handler(_handlers)
     def _delete_prefix(self, step: DeletePrefixOp) -> RemovedResult:
@@ -244,14 +244,14 @@ class Draft:
         """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
         for record in self._iter_records(span):
             if self._is_reserved(record[KEY]):
-                self._charge(0)
+                self._charge_read_limit(0)
             else:
-                yield self._charge_and_render(record)
+                yield self._charge_and_get_client_view(record)
 
     def _delete_span(self, span: Span) -> int:
         """Record the deletion of a span, and return the number of keys that it deletes."""
-        self._charge_for_changes()
-        count = self._reserved.count_unreserved(self._history, *span) - self._count_deleted(span)
+        self._charge_for_earlier_changes()
+        count = self._reserved_keys.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
         self._deleted_spans = intersect([*self._deleted_spans, span], ("", None))
         return count
@@ -260,10 +260,14 @@ class Draft:
         """How many keys in this span the earlier steps delete."""
         if not self.changes:
             return 0
-        parts = intersect(self._deleted_spans, span)
+        deleted_subspans = intersect(self._deleted_spans, span)
         if self._feature_level >= 3:
-            self._charge(0, _RECORDS_PER_SPAN * len(parts) + len(self._deleted_spans) // _RECORDS_PER_SPAN)
-        count = sum([self._reserved.count_unreserved(self._history, *part) for part in parts])
+            self._charge_read_limit(
+                0,
+                _RECORDS_CHARGED_PER_SPAN * len(deleted_subspans)
+                + len(self._deleted_spans) // _RECORDS_CHARGED_PER_SPAN,
+            )
+        count = sum([self._reserved_keys.count_unreserved(self._history, *subspan) for subspan in deleted_subspans])
         for key, record in self.changes.items():
             if record is None and not isinstance(key, tuple) and contains(span, key):
                 count += not self._is_in_deleted_span(key)
@@ -271,13 +275,13 @@ class Draft:
 
     @AllocateIdOp.handler(_handlers)
     def _allocate_id(self, step: AllocateIdOp) -> AllocateIdResult:
-        key, mark = step.key, self._reserved.mark_key(step.counter)
-        old = self._records.get(key)
-        if mark is not None and mark not in self._records:
-            if old is not None or self.changes.get(key) is not None:
-                raise InvalidArgument(details=NO_COUNTER)
-            self._write(mark, b"", 0)
-        first_id, value = allocate_id_block(old, step.count)
+        key, counter_mark_key = step.key, self._reserved_keys.counter_mark_key(step.counter)
+        old_record = self._records.get(key)
+        if counter_mark_key is not None and counter_mark_key not in self._records:
+            if old_record is not None or self.changes.get(key) is not None:
+                raise InvalidArgument(details=KEY_IS_NOT_A_COUNTER)
+            self._write(counter_mark_key, b"", 0)
+        first_id, value = allocate_id_block(old_record, step.count)
         self._write(key, value, 0)
         return AllocateIdResult(first_id)
 
@@ -287,25 +291,25 @@ class Draft:
 
     def _is_reserved(self, key: AnyKey) -> bool:
         """Whether the key is reserved, or has become a counter in an earlier step."""
-        return self._reserved.covers(self._history, key) or (
+        return self._reserved_keys.covers(self._history, key) or (
             isinstance(key, str)
             and key.startswith(COUNTERS_PREFIX)
-            and self._reserved.mark_key(key.removeprefix(COUNTERS_PREFIX)) in self.changes
+            and self._reserved_keys.counter_mark_key(key.removeprefix(COUNTERS_PREFIX)) in self.changes
         )
 
     def _write(self, key: AnyKey, value: bytes, lease: int) -> tuple[Record | None, Record]:
-        old = self._records.get(key)
-        if old is None:
+        old_record = self._records.get(key)
+        if old_record is None:
             self._created_keys.append(key)
-        record = self.changes[key] = next_version(old, key, value, self._revision, lease, self._wall_ms)
-        return old, record
+        record = self.changes[key] = next_version(old_record, key, value, self._revision, lease, self._wall_ms)
+        return old_record, record
 
     # ---------------------------------------------------------------- reading
 
     @GetStep.handler(_handlers)
     def _get(self, step: GetStep) -> GetResult:
         record = self._current_record(step.key)
-        return GetResult(None if record is None else self._charge_and_render(record))
+        return GetResult(None if record is None else self._charge_and_get_client_view(record))
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
@@ -315,28 +319,28 @@ class Draft:
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
             self._history.check_uncompacted(revision, step.watchable)
-        self._charge_for_changes()
+        self._charge_for_earlier_changes()
         span = prefix_span(step.prefix, step.start, step.end)
-        by_key, has_more = step.order == "key", False
+        is_sorted_by_key, has_more = step.order == "key", False
         min_mod, max_mod = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
         min_create, max_create = step.min_create_revision, step.max_create_revision or MAX_INTEGER
         records: list[Record] = []
-        for record in self._iter_records(span, revision, step.descending and by_key):
+        for record in self._iter_records(span, revision, step.descending and is_sorted_by_key):
             if not (min_mod <= record[MOD_REVISION] <= max_mod and min_create <= record[CREATE_REVISION] <= max_create):
-                self._charge(0)
-            elif by_key and len(records) == limit:
+                self._charge_read_limit(0)
+            elif is_sorted_by_key and len(records) == limit:
                 has_more = True
                 break
-            elif by_key:
-                records.append(self._charge_and_render(without_value(record) if keys_only else record))
+            elif is_sorted_by_key:
+                records.append(self._charge_and_get_client_view(without_value(record) if keys_only else record))
             else:
-                self._charge(0)
+                self._charge_read_limit(0)
                 records.append(record)
-        if not by_key:
+        if not is_sorted_by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             has_more = limit is not None and len(records) > limit
             records = [without_value(record) if keys_only else self._client_view(record) for record in records[:limit]]
-            self._charge(sum(map(wire_bytes, records)), 0)
+            self._charge_read_limit(sum(map(wire_bytes, records)), 0)
         return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
 
     def _count(self, span: Span, revision: int | None) -> int:
@@ -346,7 +350,7 @@ class Draft:
             return self._history.count(*span) + created_count - self._count_deleted(span)
         count = 0
         for _ in self._iter_records(span, revision):
-            self._charge(0)
+            self._charge_read_limit(0)
             count += 1
         return count
 
@@ -354,7 +358,7 @@ class Draft:
         """Return a key's record as modified by the earlier steps."""
         if key in self.changes:
             return self.changes[key]
-        if self._deleted_spans and self._is_in_deleted_span(key) and not self._reserved.covers(self._history, key):
+        if self._deleted_spans and self._is_in_deleted_span(key) and not self._reserved_keys.covers(self._history, key):
             return None
         return self._records.get(key)
 
@@ -375,35 +379,35 @@ class Draft:
         for record in records:
             if record is None:
                 # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
-                self._charge(0)
+                self._charge_read_limit(0)
             else:
                 yield record
 
-    def _charge_and_render(self, record: Record) -> Record:
+    def _charge_and_get_client_view(self, record: Record) -> Record:
         """Prepare a record for a result, and charge it to the read limit."""
-        self._charge(wire_bytes(record))
+        self._charge_read_limit(wire_bytes(record))
         return self._client_view(record)
 
     def _client_view(self, record: Record) -> Record:
         """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
         return record if record[VALUE] or self._feature_level < 3 else client_view(self._history, record)
 
-    def _charge_for_changes(self) -> None:
+    def _charge_for_earlier_changes(self) -> None:
         if self._feature_level >= 3:
-            self._charge(0, len(self.changes) // _CHANGES_PER_RECORD)
+            self._charge_read_limit(0, len(self.changes) // _CHANGES_PER_CHARGED_RECORD)
 
-    def _charge(self, size: int, records: int = 1) -> None:
+    def _charge_read_limit(self, size: int, records: int = 1) -> None:
         """Charge a read to the transaction's limits. Raises RequestTooLarge if a limit is exceeded."""
         self.records_visited += records
         self.bytes_returned += size
-        if self.records_visited > self._next_progress_at:
-            self._next_progress_at = self.records_visited + PROGRESS_INTERVAL_KEYS
+        if self.records_visited > self._next_progress_record_count:
+            self._next_progress_record_count = self.records_visited + PROGRESS_INTERVAL_KEYS
             self._history.report_progress()
         if self.records_visited > self._max_records or self.bytes_returned > self._max_bytes:
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
 
-class ReadDraft(Draft):
+class ReadTxnDraft(TxnDraft):
     """A read-only transaction. It is not replicated, so its limits and methods do not depend on the feature level."""
 
     def __init__(self, history: History, max_count_keys: int) -> None:
@@ -412,5 +416,5 @@ class ReadDraft(Draft):
 
     def _count(self, span: Span, revision: int | None) -> int:
         count, work_units = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)
-        self._charge(0, work_units)
+        self._charge_read_limit(0, work_units)
         return super()._count(span, revision) if count is None else count

@@ -22,8 +22,8 @@ from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
 def keys_to_write(history: History, name: str) -> list[AnyKey]:
     """Return the keys that a change of this user writes or deletes while copies are enabled, sorted."""
     user_key, copy_key = USERS_PREFIX + name, USER_COPIES_PREFIX + name
-    is_copied = _has_copy(history, name) if user_key in history.records else copy_key not in history.records
-    return [user_key, copy_key] if is_copied else [user_key]
+    should_write_copy = _has_copy(history, name) if user_key in history.records else copy_key not in history.records
+    return [user_key, copy_key] if should_write_copy else [user_key]
 
 
 def _has_copy(history: History, name: str) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from danube_raft.kv import limits
-from danube_raft.kv.accounts import NO_USER, Account, Accounts
+from danube_raft.kv.accounts import NO_SUCH_USER, Account, Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire import permissions
@@ -32,10 +32,10 @@ from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.records import VALUE
 from danube_raft.wire.user_operations import AccountOp
 
-OWNER_HAS_KEY = "holder has key"
-KEY_IN_USE = "key in use"
+OWNER_HAS_ACCESS_KEY = "holder has key"
+ACCESS_KEY_IN_USE = "key in use"
 TOO_MANY_USERS = "too many users"
-TOO_MANY_KEYS = "too many keys"
+TOO_MANY_ACCESS_KEYS = "too many keys"
 NO_CREDENTIALS = "no credentials"
 INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
@@ -61,11 +61,11 @@ def login_key(name: str, account: Account) -> str:
     return LOGIN_KEY_PREFIX + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
 
 
-def unauthenticated_details(key: str) -> str | None:
+def unauthenticated_details(public_key: str) -> str | None:
     """The details of the error Unauthenticated for a credential that is not in the index."""
-    if key == ANONYMOUS:
+    if public_key == ANONYMOUS:
         return NO_CREDENTIALS
-    return INVALID_TOKEN if key.startswith(LOGIN_KEY_PREFIX) else None
+    return INVALID_TOKEN if public_key.startswith(LOGIN_KEY_PREFIX) else None
 
 
 class User(NamedTuple):
@@ -116,10 +116,10 @@ class Users:
         """Credentials by public key, `key_of_user`, `login_key` or ANONYMOUS."""
         self.change_count = 0
         """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
-        self._has_roles = False
-        self._keys_by_user: dict[str, list[str]] = {}
+        self._supports_roles = False
+        self._public_keys_by_user: dict[str, list[str]] = {}
         """Each user's entries in `by_key`."""
-        self._reindex(())
+        self._reindex_credentials(())
 
     @classmethod
     def from_history(cls, history: History, prefix: str) -> Users:
@@ -134,8 +134,8 @@ class Users:
     def attach_accounts(self, accounts: Accounts) -> None:
         """Add accounts and roles, when the state reaches feature level 3 or is loaded at that level."""
         accounts.users_with_record = self.by_name
-        self.accounts, self._has_roles = accounts, True
-        self._reindex(self.names())
+        self.accounts, self._supports_roles = accounts, True
+        self._reindex_credentials(self.names())
 
     def names(self) -> list[str]:
         """The names of all users, sorted."""
@@ -147,36 +147,36 @@ class Users:
             self.by_name.pop(name, None)
         else:
             self.by_name[name] = user
-        self._reindex((name,))
+        self._reindex_credentials((name,))
 
     def change_accounts(self, op: AccountOp) -> None:
         """Change the accounts or roles, and update the index. Raises InvalidArgument."""
-        self._reindex(self.accounts.apply(op))
+        self._reindex_credentials(self.accounts.apply(op))
 
-    def _reindex(self, names: Iterable[str]) -> None:
+    def _reindex_credentials(self, names: Iterable[str]) -> None:
         self.change_count += 1
         if self.accounts.is_enabled:
             self.by_key.pop(ANONYMOUS, None)
         else:
             self.by_key[ANONYMOUS] = UserCredential("", "", EffectivePermissions(admin=True))
         for name in names:
-            for key in self._keys_by_user.pop(name, ()):
+            for key in self._public_keys_by_user.pop(name, ()):
                 del self.by_key[key]
             if name in self.by_name or name in self.accounts.by_name:
                 credentials = self._build_credentials(name)
                 self.by_key.update(credentials)
-                self._keys_by_user[name] = list(credentials)
+                self._public_keys_by_user[name] = list(credentials)
 
     def _build_credentials(self, name: str) -> dict[str, UserCredential]:
         user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())
         roles = {role: self.accounts.roles.get(role, ()) for role in account.roles}
         effective_permissions = EffectivePermissions(
-            user.admin, user.read, user.write, roles if self._has_roles else None
+            user.admin, user.read, user.write, roles if self._supports_roles else None
         )
         credentials = {
             key: UserCredential(name, key_owner, effective_permissions) for key_owner, key in user.keys.items()
         }
-        credentials[key_of_user(name)] = UserCredential(name, "", effective_permissions, self._has_roles)
+        credentials[key_of_user(name)] = UserCredential(name, "", effective_permissions, self._supports_roles)
         if account.password_hash:
             credentials[login_key(name, account)] = credentials[key_of_user(name)]
         return credentials
@@ -197,14 +197,14 @@ class Users:
         user = self.by_name.get(name)
         if user is None:
             if name not in self.accounts.by_name:
-                raise InvalidArgument(details=NO_USER)
+                raise InvalidArgument(details=NO_SUCH_USER)
             user = self.with_permissions(name, (), (), admin=False)
         if key_owner in user.keys:
-            raise InvalidArgument(details=OWNER_HAS_KEY)
+            raise InvalidArgument(details=OWNER_HAS_ACCESS_KEY)
         if key in self.by_key:
-            raise InvalidArgument(details=KEY_IN_USE)
+            raise InvalidArgument(details=ACCESS_KEY_IN_USE)
         if len(user.keys) >= limits.MAX_ACCESS_KEYS:
-            raise InvalidArgument(details=TOO_MANY_KEYS)
+            raise InvalidArgument(details=TOO_MANY_ACCESS_KEYS)
         return user._replace(keys={**user.keys, key_owner: key})
 
     def without_key(self, name: str, key_owner: str) -> User | None:
@@ -216,11 +216,11 @@ class Users:
 
     # ---------------------------------------------------------------- checks
 
-    def authorize(self, key: str, op: Operation[Any]) -> None:
+    def authorize(self, public_key: str, op: Operation[Any]) -> None:
         """Raise Unauthenticated if the credential is unknown, or PermissionDenied if it does not permit `op`."""
-        credential = self.by_key.get(key)
+        credential = self.by_key.get(public_key)
         if credential is None:
-            raise Unauthenticated(details=unauthenticated_details(key))
+            raise Unauthenticated(details=unauthenticated_details(public_key))
         if credential.find_missing_permission(op) is not None:
             raise PermissionDenied
 

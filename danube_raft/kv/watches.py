@@ -6,10 +6,10 @@ Events are never skipped silently.
 
 - Watches with equal prefixes and options form a group. Watches of a group at the same position share a frame, which is
   encoded once.
-- Most watches are *synced*: they have received everything up to `_frontier`, except their group's
-  `pending` events. New events are distributed to groups by a prefix lookup of each key, so a group without a match
-  costs nothing. A very large revision is distributed over several calls of `collect`. Until that is complete, nothing
-  is sent to the synced watches, and no watch joins them.
+- Most watches are *synced*: they have received everything up to `_distributed_revision`, except their group's
+  `pending_events` events. New events are distributed to groups by a prefix lookup of each key, so a group without a
+  match costs nothing. A very large revision is distributed over several calls of `collect`. Until that is complete,
+  nothing is sent to the synced watches, and no watch joins them.
 - All other watches are *unsynced*. Their group indexes them by cursor: (next revision, events of that revision already
   passed). Groups that can advance are served round-robin. The others are *stalled*, and cost nothing until they get
   credit, the store reaches a cursor, or the history is compacted.
@@ -46,14 +46,14 @@ from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
-MAX_DISTRIBUTED_EVENTS = 10_000
+MAX_EVENTS_PER_COLLECT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
-MIN_ADVANCE_WORK = 200
+MIN_WORK_UNITS_PER_CURSOR = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
 
 Cursor: TypeAlias = tuple[int, int]
-_NEXT_REVISION: Final = 0
-_SENT_EVENTS: Final = 1
+_CURSOR_NEXT_REVISION: Final = 0
+_CURSOR_EVENT_OFFSET: Final = 1
 """(next revision, number of events of that revision that the watch has passed)"""
 
 
@@ -73,22 +73,22 @@ class _Watch:
 
     __slots__ = ("credit", "cursor", "group")
 
-    def __init__(self, group: _Group, credit: int) -> None:
+    def __init__(self, group: _WatchGroup, credit: int) -> None:
         self.group = group
         self.credit = credit
         self.cursor: Cursor | None = None
 
 
-class _Group:
-    """The watches of one selection. `pending`: events that the synced watches have not been sent yet."""
+class _WatchGroup:
+    """The watches of one selection. `pending_events`: events that the synced watches have not been sent yet."""
 
-    __slots__ = ("pending", "selection", "synced", "unsynced")
+    __slots__ = ("pending_events", "selection", "synced_watches", "unsynced_by_cursor")
 
     def __init__(self, selection: Selection) -> None:
         self.selection = selection
-        self.synced: dict[Hashable, _Watch] = {}
-        self.unsynced: dict[Cursor, dict[Hashable, _Watch]] = {}
-        self.pending: list[WireEvent] = []
+        self.synced_watches: dict[Hashable, _Watch] = {}
+        self.unsynced_by_cursor: dict[Cursor, dict[Hashable, _Watch]] = {}
+        self.pending_events: list[WireEvent] = []
 
 
 class Watches:
@@ -96,20 +96,20 @@ class Watches:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._frontier = history.revision
-        self._frontier_offset = 0
-        """Number of events of the revision after `_frontier` that are already distributed."""
+        self._distributed_revision = history.revision
+        self._distributed_event_offset = 0
+        """Number of events of the revision after `_distributed_revision` that are already distributed."""
         self._watches: dict[Hashable, _Watch] = {}
-        self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _Group] = {}
-        self._by_prefix: PrefixTable[_Group] = PrefixTable()
-        self._pending_groups: dict[_Group, None] = {}
-        self._catch_up_queue: OrderedDict[_Group, None] = OrderedDict()
+        self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _WatchGroup] = {}
+        self._groups_by_prefix: PrefixTable[_WatchGroup] = PrefixTable()
+        self._pending_groups: dict[_WatchGroup, None] = {}
+        self._catch_up_queue: OrderedDict[_WatchGroup, None] = OrderedDict()
         """Round-robin queue of the groups whose unsynced watches may be able to advance."""
-        self._stalled_groups: dict[_Group, None] = {}
-        self._stalled_until = MAX_INTEGER
+        self._stalled_groups: dict[_WatchGroup, None] = {}
+        self._stalled_until_revision = MAX_INTEGER
         """The revision at which the stalled groups are queued again."""
         self.index = EventIndex(history)
-        self.advanced_keys: list[Hashable] = []
+        self.advanced_watch_keys: list[Hashable] = []
         """The watches that were unsynced and have advanced in the last call of `collect`."""
         self._byte_budget = 0
         """Bytes that this call of `collect` may still send."""
@@ -120,11 +120,11 @@ class Watches:
 
     def attach(self, history: History) -> None:
         """Switch to the history of an installed snapshot, which must not be older. Cursors are preserved."""
-        self._distribute()
+        self._distribute_events()
         self._history.before_compaction = None
-        assert history.revision >= self._frontier
+        assert history.revision >= self._distributed_revision
         self._history, self.index = history, EventIndex(history)
-        self._stalled_until = 0
+        self._stalled_until_revision = 0
         history.before_compaction = self._before_compaction
 
     # ---------------------------------------------------------------- watches
@@ -145,18 +145,20 @@ class Watches:
         if key in self._watches:
             raise InvalidArgument("a watch with this ID is already open")
         history = self._history
-        start = history.revision + 1 if from_revision is None else from_revision
-        if start <= history.compaction_revision:
+        first_revision = history.revision + 1 if from_revision is None else from_revision
+        if first_revision <= history.compaction_revision:
             raise compacted_error(history)
         selection = Selection(prefixes, options)
         group = self._groups.get((selection.prefixes, options))
         if group is None:
-            group = self._groups[selection.prefixes, options] = _Group(selection)
-            self._by_prefix.add(group, selection.prefixes)
+            group = self._groups[selection.prefixes, options] = _WatchGroup(selection)
+            self._groups_by_prefix.add(group, selection.prefixes)
         watch = self._watches[key] = _Watch(group, credit)
-        is_synced = start == history.revision + 1 and self._is_distributed() and not group.pending
-        self._insert(key, watch, None if is_synced else (start, 0))
-        return start
+        is_synced = (
+            first_revision == history.revision + 1 and self._are_all_events_distributed() and not group.pending_events
+        )
+        self._add_to_group(key, watch, None if is_synced else (first_revision, 0))
+        return first_revision
 
     def remove(self, key: Hashable) -> bool:
         """Close a watch. Returns False if there is no watch with this key."""
@@ -164,14 +166,14 @@ class Watches:
         if watch is None:
             return False
         group = watch.group
-        self._detach(key, watch)
-        if not group.synced and not group.unsynced:
+        self._remove_from_group(key, watch)
+        if not group.synced_watches and not group.unsynced_by_cursor:
             prefixes, options = group.selection.prefixes, group.selection.options
             del self._groups[prefixes, options]
             self._pending_groups.pop(group, None)
             self._catch_up_queue.pop(group, None)
             self._stalled_groups.pop(group, None)
-            self._by_prefix.remove(group, prefixes)
+            self._groups_by_prefix.remove(group, prefixes)
         return True
 
     def add_credit(self, key: Hashable, added_bytes: int, max_bytes: int) -> None:
@@ -188,36 +190,36 @@ class Watches:
         if watch is None:
             return None
         if watch.cursor is not None:
-            return min(watch.cursor[_NEXT_REVISION] - 1, self._history.revision)
-        pending = watch.group.pending
-        return event_revision(pending[0]) - 1 if pending else self._frontier
+            return min(watch.cursor[_CURSOR_NEXT_REVISION] - 1, self._history.revision)
+        pending_events = watch.group.pending_events
+        return event_revision(pending_events[0]) - 1 if pending_events else self._distributed_revision
 
-    def _detach(self, key: Hashable, watch: _Watch) -> None:
+    def _remove_from_group(self, key: Hashable, watch: _Watch) -> None:
         """Remove a watch from its position in its group."""
         group = watch.group
         if watch.cursor is None:
-            del group.synced[key]
+            del group.synced_watches[key]
             return
-        watches_at_cursor = group.unsynced[watch.cursor]
+        watches_at_cursor = group.unsynced_by_cursor[watch.cursor]
         del watches_at_cursor[key]
         if not watches_at_cursor:
-            del group.unsynced[watch.cursor]
+            del group.unsynced_by_cursor[watch.cursor]
 
-    def _insert(self, key: Hashable, watch: _Watch, cursor: Cursor | None) -> None:
+    def _add_to_group(self, key: Hashable, watch: _Watch, cursor: Cursor | None) -> None:
         """Add a detached watch to its group at `cursor`, or as synced if `cursor` is None."""
         group = watch.group
         watch.cursor = cursor
         if cursor is None:
-            group.synced[key] = watch
+            group.synced_watches[key] = watch
         else:
-            group.unsynced.setdefault(cursor, {})[key] = watch
+            group.unsynced_by_cursor.setdefault(cursor, {})[key] = watch
             self._catch_up_queue[group] = None
 
-    def _move(self, keys: Iterable[Hashable], cursor: Cursor | None) -> None:
+    def _move_to_cursor(self, keys: Iterable[Hashable], cursor: Cursor | None) -> None:
         for key in keys:
             watch = self._watches[key]
-            self._detach(key, watch)
-            self._insert(key, watch, cursor)
+            self._remove_from_group(key, watch)
+            self._add_to_group(key, watch, cursor)
 
     # ---------------------------------------------------------------- sending
 
@@ -231,14 +233,14 @@ class Watches:
         """
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
-        self._distribute(min(max_events, MAX_DISTRIBUTED_EVENTS))
+        self._distribute_events(min(max_events, MAX_EVENTS_PER_COLLECT))
         output = WatchOutput([], [], False)
-        if not self._frontier_offset:
+        if not self._distributed_event_offset:
             for group in self._pending_groups:
                 self._send_synced(group, max_frame_bytes, output)
             self._pending_groups = {}
         self._byte_budget += max_bytes - max_bytes // 2
-        has_more = self._catch_up(max_frame_bytes, max_events, output) or not self._is_distributed()
+        has_more = self._catch_up(max_frame_bytes, max_events, output) or not self._are_all_events_distributed()
         for key in output.compacted:
             self.remove(key)
         return output._replace(has_more=has_more)
@@ -247,58 +249,67 @@ class Watches:
         """Distribute the events up to `revision`, which are about to be dropped."""
         history = self._history
         dropped_count = history.event_position(revision + 1)
-        if revision > self._frontier:
-            self._distribute(dropped_count - history.event_position(self._frontier + 1) - self._frontier_offset)
+        if revision > self._distributed_revision:
+            self._distribute_events(
+                dropped_count - history.event_position(self._distributed_revision + 1) - self._distributed_event_offset
+            )
         self.index.drop_oldest(dropped_count)
-        self._stalled_until = 0
+        self._stalled_until_revision = 0
 
-    def _is_distributed(self) -> bool:
-        return self._frontier == self._history.revision
+    def _are_all_events_distributed(self) -> bool:
+        return self._distributed_revision == self._history.revision
 
-    def _distribute(self, max_events: int = MAX_INTEGER) -> None:
+    def _distribute_events(self, max_events: int = MAX_INTEGER) -> None:
         """Distribute up to `max_events` events after the frontier to the matching groups with synced watches."""
-        history, frontier, frontier_offset = self._history, self._frontier, self._frontier_offset
-        self._frontier, self._frontier_offset = history.revision, 0
-        if frontier == history.revision or not self._groups:
+        history, distributed_revision, event_offset = (
+            self._history,
+            self._distributed_revision,
+            self._distributed_event_offset,
+        )
+        self._distributed_revision, self._distributed_event_offset = history.revision, 0
+        if distributed_revision == history.revision or not self._groups:
             return
-        if frontier < history.compaction_revision:
+        if distributed_revision < history.compaction_revision:
             # This happens only after a snapshot was installed: its history lacks events that the synced watches
             # have not been sent. Their new cursors are compacted, and `_catch_up` reports that.
             for group in self._groups.values():
-                start = event_revision(group.pending[0]) if group.pending else frontier + 1
-                self._move(list(group.synced), (start, 0))
+                start = event_revision(group.pending_events[0]) if group.pending_events else distributed_revision + 1
+                self._move_to_cursor(list(group.synced_watches), (start, 0))
             return
-        start = history.event_position(frontier + 1) + frontier_offset
+        start = history.event_position(distributed_revision + 1) + event_offset
         end = start + max_events
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
-            self._frontier, self._frontier_offset = revision - 1, end - history.event_position(revision)
-        find_groups, pending_groups = self._by_prefix.find, self._pending_groups
+            self._distributed_revision, self._distributed_event_offset = (
+                revision - 1,
+                end - history.event_position(revision),
+            )
+        find_groups, pending_groups = self._groups_by_prefix.find, self._pending_groups
         for event_count, event in enumerate(history.events[start:end], 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 history.report_progress()
             for group in find_groups(event[KEY]):
-                if group.synced and group.selection.passes_filters(history, event):
-                    group.pending.append(group.selection.to_wire_event(history, event))
+                if group.synced_watches and group.selection.passes_filters(history, event):
+                    group.pending_events.append(group.selection.to_wire_event(history, event))
                     pending_groups[group] = None
 
-    def _send_synced(self, group: _Group, max_bytes: int, output: WatchOutput) -> None:
-        events = group.pending
-        group.pending = []
-        if not group.synced:
+    def _send_synced(self, group: _WatchGroup, max_bytes: int, output: WatchOutput) -> None:
+        events = group.pending_events
+        group.pending_events = []
+        if not group.synced_watches:
             return
         event_count, has_more = fit_frame(events, max_bytes)
-        receivers = [key for key, watch in group.synced.items() if watch.credit > 0 and self._byte_budget > 0]
+        receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
-            receivers = self._send(receivers, pack_frame(events[:event_count], has_more), output)
-        if len(receivers) < len(group.synced):
+            receivers = self._send_frame(receivers, pack_frame(events[:event_count], has_more), output)
+        if len(receivers) < len(group.synced_watches):
             receiver_set = set(receivers)
-            skipped_keys = [key for key in group.synced if key not in receiver_set]
-            self._move(skipped_keys, (event_revision(events[0]), 0))
+            skipped_keys = [key for key in group.synced_watches if key not in receiver_set]
+            self._move_to_cursor(skipped_keys, (event_revision(events[0]), 0))
         if event_count < len(events):
-            self._move(receivers, self._cursor_at(events[event_count]))
+            self._move_to_cursor(receivers, self._cursor_at(events[event_count]))
 
-    def _send(self, keys: list[Hashable], frame: bytes, output: WatchOutput) -> list[Hashable]:
+    def _send_frame(self, keys: list[Hashable], frame: bytes, output: WatchOutput) -> list[Hashable]:
         """Send a frame to as many of these watches as the byte budget allows (at least one), and return them."""
         size = len(frame)
         keys = keys[: max(1, self._byte_budget // size)]
@@ -312,74 +323,78 @@ class Watches:
         """The cursor of a watch whose next event is `event`."""
         history = self._history
         revision, key = event_revision(event), event[EVENT_RECORD][KEY]
-        start = history.event_position(revision)
-        for position in range(start, history.event_position(revision + 1)):
+        revision_start_position = history.event_position(revision)
+        for position in range(revision_start_position, history.event_position(revision + 1)):
             if history.events[position][KEY] == key:
-                return revision, position - start
+                return revision, position - revision_start_position
         return revision, 0  # the event is compacted: this cursor leads to Compacted
 
-    def _catch_up(self, max_bytes: int, budget: int, output: WatchOutput) -> bool:
+    def _catch_up(self, max_bytes: int, work_budget: int, output: WatchOutput) -> bool:
         """Serve each queued group at most once. Returns whether any can continue immediately."""
         queue = self._catch_up_queue
-        self.advanced_keys = []
-        if self._history.revision >= self._stalled_until:
+        self.advanced_watch_keys = []
+        if self._history.revision >= self._stalled_until_revision:
             queue.update(self._stalled_groups)
-            self._stalled_groups, self._stalled_until = {}, MAX_INTEGER
+            self._stalled_groups, self._stalled_until_revision = {}, MAX_INTEGER
         for _ in range(len(queue)):
-            if budget <= 0 or self._byte_budget <= 0:
+            if work_budget <= 0 or self._byte_budget <= 0:
                 break
             group = next(iter(queue))
-            budget, can_continue = self._serve_unsynced(group, max_bytes, budget, output)
+            work_budget, can_continue = self._serve_unsynced(group, max_bytes, work_budget, output)
             if can_continue:
                 # Watches that are far behind must not starve the others.
                 queue.move_to_end(group)
             else:
                 del queue[group]
-                if group.unsynced:
+                if group.unsynced_by_cursor:
                     self._stalled_groups[group] = None
         return bool(queue)
 
-    def _serve_unsynced(self, group: _Group, max_bytes: int, budget: int, output: WatchOutput) -> tuple[int, bool]:
+    def _serve_unsynced(
+        self, group: _WatchGroup, max_bytes: int, work_budget: int, output: WatchOutput
+    ) -> tuple[int, bool]:
         """Serve a group's unsynced watches. Returns (remaining budget, whether any can continue immediately)."""
         history = self._history
         has_more = False
-        for cursor in list(group.unsynced):
-            if cursor[_NEXT_REVISION] <= history.compaction_revision:
-                output.compacted.extend(group.unsynced[cursor])
-            elif cursor[_NEXT_REVISION] == history.revision + 1 and self._is_distributed():
-                self._move(list(group.unsynced[cursor]), None)
-            elif cursor[_NEXT_REVISION] > history.revision:
-                self._stalled_until = min(self._stalled_until, cursor[_NEXT_REVISION] - 1)
-            elif budget <= 0 or self._byte_budget <= 0:
+        for cursor in list(group.unsynced_by_cursor):
+            if cursor[_CURSOR_NEXT_REVISION] <= history.compaction_revision:
+                output.compacted.extend(group.unsynced_by_cursor[cursor])
+            elif cursor[_CURSOR_NEXT_REVISION] == history.revision + 1 and self._are_all_events_distributed():
+                self._move_to_cursor(list(group.unsynced_by_cursor[cursor]), None)
+            elif cursor[_CURSOR_NEXT_REVISION] > history.revision:
+                self._stalled_until_revision = min(self._stalled_until_revision, cursor[_CURSOR_NEXT_REVISION] - 1)
+            elif work_budget <= 0 or self._byte_budget <= 0:
                 has_more = True
             else:
-                work_units, can_continue = self._advance(group, cursor, budget, max_bytes, output)
-                budget -= work_units
+                work_units, can_continue = self._advance_cursor(group, cursor, work_budget, max_bytes, output)
+                work_budget -= work_units
                 has_more = has_more or can_continue
-        return budget, has_more
+        return work_budget, has_more
 
-    def _advance(
-        self, group: _Group, cursor: Cursor, budget: int, max_bytes: int, output: WatchOutput
+    def _advance_cursor(
+        self, group: _WatchGroup, cursor: Cursor, work_budget: int, max_bytes: int, output: WatchOutput
     ) -> tuple[int, bool]:
         """Advance the watches at `cursor`. Returns (work done, whether they can continue immediately)."""
-        history, watches = self._history, group.unsynced[cursor]
+        history, watches = self._history, group.unsynced_by_cursor[cursor]
         ready_keys = [key for key, watch in watches.items() if watch.credit > 0]
         if not ready_keys:
             return 0, False
-        has_skipped = False
-        start = history.event_position(cursor[_NEXT_REVISION]) + cursor[_SENT_EVENTS]
-        events, position, has_more, work_units = scan(self.index, group.selection, start, budget, max_bytes)
-        work_units = max(work_units, MIN_ADVANCE_WORK)
+        has_skipped_watches = False
+        start_position = history.event_position(cursor[_CURSOR_NEXT_REVISION]) + cursor[_CURSOR_EVENT_OFFSET]
+        events, position, has_more, work_units = scan(
+            self.index, group.selection, start_position, work_budget, max_bytes
+        )
+        work_units = max(work_units, MIN_WORK_UNITS_PER_CURSOR)
         if events:
-            receivers = self._send(ready_keys, pack_frame(events, has_more), output)
-            has_skipped = len(receivers) < len(ready_keys)
+            receivers = self._send_frame(ready_keys, pack_frame(events, has_more), output)
+            has_skipped_watches = len(receivers) < len(ready_keys)
             ready_keys = receivers
         else:
             ready_keys = list(watches)
-        self.advanced_keys += ready_keys
+        self.advanced_watch_keys += ready_keys
         if position == len(history.events):
-            self._move(ready_keys, None if self._is_distributed() else (history.revision + 1, 0))
-            return work_units, has_skipped or not self._is_distributed()
+            self._move_to_cursor(ready_keys, None if self._are_all_events_distributed() else (history.revision + 1, 0))
+            return work_units, has_skipped_watches or not self._are_all_events_distributed()
         revision = history.events[position][MOD_REVISION]
-        self._move(ready_keys, (revision, position - history.event_position(revision)))
-        return work_units, has_skipped or any(self._watches[key].credit > 0 for key in ready_keys)
+        self._move_to_cursor(ready_keys, (revision, position - history.event_position(revision)))
+        return work_units, has_skipped_watches or any(self._watches[key].credit > 0 for key in ready_keys)

@@ -21,7 +21,7 @@ from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import next_version
-from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
+from danube_raft.kv.relocation import REVISION_AND_ID_BUMP, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
 from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_any, load_native
@@ -224,11 +224,11 @@ def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
     for key in list(history.keys(*prefix_range(COUNTERS_PREFIX))):
         if machine.reserved.covers(history, key):
             old_record = history.records[key]
-            last_id = min(int(old_record[VALUE] or 0) + RECOVERY_BUMP, MAX_INTEGER)
+            last_id = min(int(old_record[VALUE] or 0) + REVISION_AND_ID_BUMP, MAX_INTEGER)
             history.put(
                 old_record, next_version(old_record, key, b"%d" % last_id, revision, 0, old_record[CREATED_AT_MS])
             )
-    machine.leases.next_id += RECOVERY_BUMP
+    machine.leases.next_id += REVISION_AND_ID_BUMP
     machine.configuration = configuration
 
 

@@ -50,7 +50,7 @@ def store():
     assert restored.users.by_key.keys() == driver.machine.users.by_key.keys()
 
 
-def test_accounts_create_no_keys_and_no_revision(store):
+def test_account_commands_create_no_keys_and_consume_no_revision(store):
     add_user(store, "app", (b"/a", b"", "read"))
     enable_auth(store)
     assert (store.machine.revision, store.machine.history.records) == (1, {})
@@ -77,13 +77,13 @@ def test_all_credentials_of_a_user_share_its_permissions(store):
     [
         (("user_create", "recorded", None, SECRET), accounts.USER_EXISTS),
         (("user_create", "root", None, SECRET), accounts.USER_EXISTS),
-        (("user_password", "none", HASH, SECRET), accounts.NO_USER),
-        (("user_grant_role", "root", "none"), accounts.NO_ROLE),
+        (("user_password", "none", HASH, SECRET), accounts.NO_SUCH_USER),
+        (("user_grant_role", "root", "none"), accounts.NO_SUCH_ROLE),
         (("user_revoke_role", "recorded", "root"), accounts.ROLE_NOT_GRANTED),
         (("user_revoke_role", "root", "root"), accounts.ROOT_REQUIRED),
         (("user_remove", "root"), accounts.ROOT_REQUIRED),
         (("role_remove", "root"), accounts.ROOT_REQUIRED),
-        (("role_remove", "none"), accounts.NO_ROLE),
+        (("role_remove", "none"), accounts.NO_SUCH_ROLE),
         (("role_add", "root"), accounts.ROLE_EXISTS),
         (("role_grant", "root", b"", b"", "read"), accounts.EMPTY_RANGE),
         (("role_grant", "root", b"b", b"a", "read"), accounts.EMPTY_RANGE),
@@ -138,7 +138,7 @@ def test_login_is_invalidated_only_by_password_change(store):
         ("user_revoke_role", "app", "app"),
     ],
 )
-def test_revoked_permission_applies_to_next_entry(store, change):
+def test_permission_revocation_takes_effect_at_next_log_entry(store, change):
     add_user(store, "app", (b"/a", b"", "write"))
     assert status(store, APP_KEY, "put", "/a", b"") == 0
     store.execute(*change)
@@ -165,7 +165,7 @@ def test_write_only_user_cannot_read_values(store, command):
     assert status(store, APP_KEY, *command) == DENIED
 
 
-def test_range_across_adjacent_paths_is_permitted_from_level_3():
+def test_range_across_adjacent_granted_paths_is_allowed_from_feature_level_3():
     store = Driver(level=2)
     store.execute("user_set", "app", (), ("a*", "b*"))
     command = "txn", (), (("delete_range", "a", "c"),)
@@ -223,7 +223,7 @@ def test_certificate_user_needs_permission_on_lease_keys(store):
     assert store.machine.leases.get(1).generation == 0, "a rejected command renews nothing"
 
 
-def test_attaching_keys_to_lease_checks_each_key_once(store, monkeypatch):
+def test_attaching_keys_to_lease_checks_permission_once_per_key(store, monkeypatch):
     add_user(store, "app", (b"/a/", b"/a0", "write"))
     store.execute("lease_grant", 10_000, 7)
     checks, covers = [], permissions._spans_cover
@@ -233,7 +233,7 @@ def test_attaching_keys_to_lease_checks_each_key_once(store, monkeypatch):
     assert len(checks) == 2 * 100, "once on each replica"
 
 
-def test_user_with_write_paths_keeps_own_leases_at_level_3():
+def test_user_with_write_paths_can_use_own_leases_at_feature_level_3():
     store = Driver(level=3)
     store.execute("user_set", "app", (), ("/a",))
     (lease,) = store.result_for(APP_KEY, "lease_grant", 10_000)[2]
@@ -250,7 +250,7 @@ def test_accounts_need_feature_level_3(command):
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])
-def test_cached_result_with_binary_key_survives_session_copy(store, copy):
+def test_cached_result_with_binary_key_survives_session_reallocation(store, copy):
     add_user(store, "app", (b"/a", b"/b", "readwrite"))
     enable_auth(store)
     store.execute("put", b"/a\xff", b"old")

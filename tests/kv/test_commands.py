@@ -103,7 +103,7 @@ def test_allocated_ids_start_at_1_and_increase(store):
     assert store.value("/counters/topics") == b"12"
 
 
-def test_counter_name_limit_includes_prefix(store):
+def test_counter_name_length_limit_includes_counters_prefix(store):
     """The limit includes the prefix below which counters are stored."""
     name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS_PREFIX)) // 2)
     assert store.execute("allocate_id", name) == (1,)
@@ -227,7 +227,7 @@ def test_configuration_entry_is_stored_in_state(store):
     assert (store.machine.applied_term, store.machine.cluster_ms) == (3, 9)
 
 
-def test_origins_of_removed_nodes_are_dropped(store):
+def test_batch_dedup_state_of_removed_nodes_is_dropped(store):
     """Each lost disk introduces a new node ID, and the state must not grow with them."""
     put = [request("put", "/a", b"1")]
     for node in (3, 4, 5):

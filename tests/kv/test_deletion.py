@@ -51,7 +51,7 @@ def test_chunks_delete_exactly_the_keys_under_prefix(seed):
     store.check_equal()
 
 
-def test_chunk_uses_shortest_prefix_within_limit():
+def test_delete_chunk_uses_shortest_prefix_within_key_limit():
     """Each chunk costs a round trip."""
     store = Driver()
     for number in range(1_000):
@@ -89,7 +89,7 @@ def test_chunks_skip_reserved_keys():
     ]
 
 
-def test_stale_chunk_deletes_nothing():
+def test_chunk_of_completed_delete_does_not_delete_recreated_keys():
     """Another node has completed the delete and responded. The current keys were written after that."""
     store = Driver()
     for number in range(9):

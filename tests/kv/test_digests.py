@@ -55,7 +55,7 @@ def report_batch(index, *reports):
         ({1: REPORT_A, 2: REPORT_A, 3: REPORT_B, 4: OTHER_FORMAT}, (1, 2, 3), True, False, True, (3,)),
     ],
 )
-def test_node_diverges_only_from_majority_of_voters(
+def test_node_is_diverged_only_if_hash_differs_from_voter_majority(
     reports, voters, has_majority, is_majority_possible, has_mismatch, diverged
 ):
     assert compare_reports(reports, voters) == (has_majority, is_majority_possible, has_mismatch, diverged)
@@ -64,7 +64,7 @@ def test_node_diverges_only_from_majority_of_voters(
 # ---------------------------------------------------------------- reports
 
 
-def test_first_report_is_final_and_announced_once():
+def test_only_first_digest_report_of_each_node_is_recorded():
     digests = Digests()
     digests.record_report(7, 1, REPORT_A, 1)
     assert digests.reports_at(7) == {}, "no digest was requested"
@@ -103,7 +103,7 @@ def test_digest_returns_its_index_and_changes_no_state():
     assert encode_snapshot(machine) == encode_snapshot(reference)
 
 
-def test_report_is_attributed_to_batch_origin():
+def test_digest_report_is_attributed_to_proposing_node():
     machine = populated_machine()
     apply(machine, payload("digest"), (7, 1, 1))
     apply(machine, report_batch(143, REPORT_A), (8, 1, 1))

@@ -127,7 +127,7 @@ def test_user_copies_stay_readable_for_0_1_0_clients():
     store.check_equal()
 
 
-def test_keys_in_reserved_prefixes_block_level_2():
+def test_keys_in_reserved_prefixes_block_upgrade_to_level_2():
     """Release 0.1.0 lets clients write there, and such a record must not become a user."""
     store = Driver(level=1)
     store.execute("put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}')
@@ -148,7 +148,7 @@ def test_danube_broker_keys_do_not_block_level_2():
     assert (store.machine.feature_level, store.value("/danube-raft/brokers/leader/2")) == (2, b"8")
 
 
-def test_unmarked_keys_under_counters_are_ordinary():
+def test_key_under_counters_prefix_without_counter_mark_is_not_reserved():
     store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/visits", b"7")
@@ -160,7 +160,7 @@ def test_unmarked_keys_under_counters_are_ordinary():
         store.execute("allocate_id", "visits")
 
 
-def test_recovery_bumps_only_marked_counters():
+def test_recovery_advances_counters_but_not_other_keys_under_their_prefix():
     store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/name", b"not a number")

@@ -5,7 +5,7 @@ from kv_driver import Driver
 
 from danube_raft.kv import history as history_module
 from danube_raft.kv.history import History
-from danube_raft.kv.record import record_cost
+from danube_raft.kv.record import record_state_bytes
 
 
 @pytest.fixture
@@ -16,10 +16,10 @@ def store():
 def _recount_bytes(store):
     history = store.machine.history
     versions = [*history.records.values(), *(record for chain in history.chains.values() for record in chain)]
-    return sum(map(record_cost, history.events)), sum(map(record_cost, versions))
+    return sum(map(record_state_bytes, history.events)), sum(map(record_state_bytes, versions))
 
 
-def test_size_counters_match_recount(store):
+def test_tracked_event_and_state_bytes_match_recomputed_sizes(store):
     history = store.machine.history
     for n in range(40):
         store.execute("put", f"/k{n % 7}", b"x" * n)
@@ -56,7 +56,7 @@ def test_compaction_keeps_versions_readable_at_its_revision(store):
     assert [record[0] for record in store.read("range", "", None, None, 8)[0]] == ["/a", "/old"]
 
 
-def test_compaction_trims_each_key_once(store, monkeypatch):
+def test_compaction_trims_version_chain_of_each_key_once(store, monkeypatch):
     """Every replica stalls at the same entry, for as long as this takes."""
     trimmed_keys = []
     original_count = History._count_superseded
@@ -74,7 +74,7 @@ def test_compaction_trims_each_key_once(store, monkeypatch):
     assert store.machine.history.chains == {}
 
 
-def test_compaction_is_due_at_a_quarter_above_limit(store):
+def test_compaction_is_due_when_history_exceeds_limit_by_a_quarter(store):
     history = store.machine.history
     for n in range(12):
         store.execute("put", f"/k{n}", b"x")
@@ -91,7 +91,7 @@ def test_byte_limit_compaction_keeps_newest_events(store):
     history = store.machine.history
     for n in range(10):
         store.execute("put", f"/k{n}", b"x" * 10_000)
-    size = record_cost(history.events[0])
+    size = record_state_bytes(history.events[0])
     assert history.next_compaction(1_000, size * 8) is None
     target_revision = history.next_compaction(1_000, size * 5)
     assert target_revision is not None
@@ -132,7 +132,7 @@ def test_compaction_at_last_write_of_key_drops_its_version_chain(store):
 
 def test_long_history_is_compacted_in_steps(store, monkeypatch):
     """All replicas compact at the same entry, and no other write is applied during that time."""
-    monkeypatch.setattr(history_module, "MAX_COMPACTED_EVENTS", 3)
+    monkeypatch.setattr(history_module, "MAX_EVENTS_PER_COMPACTION", 3)
     history = store.machine.history
     for number in range(4):
         store.execute("put", f"/a{number}", b"")
@@ -146,7 +146,7 @@ def test_long_history_is_compacted_in_steps(store, monkeypatch):
     assert event_counts == [25, 24, 20, 17, 14, 11], "a revision is never split"
 
 
-def test_oversized_revision_is_compacted(store):
+def test_single_revision_far_above_history_limit_is_compacted(store):
     """A transaction may delete everything in a full store. If the history kept that, the store would stay full."""
     history = store.machine.history
     for number in range(13):

@@ -12,8 +12,8 @@ from danube_raft.kv.record import next_version
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_bulk_changes_match_set_and_keep_invariants(seed, monkeypatch):
-    monkeypatch.setattr(key_index, "BULK_THRESHOLD", 2)
+def test_bulk_add_and_remove_match_a_set_and_keep_sorted_list_valid(seed, monkeypatch):
+    monkeypatch.setattr(key_index, "BULK_THRESHOLD_KEYS", 2)
     rng, index, model = random.Random(seed), KeyIndex(), set()
     index._reset(8)
     for _ in range(300):
@@ -75,5 +75,5 @@ def measure_delete_work(size):
     return CountedKey.uses
 
 
-def test_delete_cost_does_not_grow_with_history():
+def test_delete_cpu_work_does_not_grow_with_history_size():
     assert measure_delete_work(10_000) < 1.2 * measure_delete_work(1_000)

@@ -49,7 +49,7 @@ def test_put_with_ttl_and_new_value_writes_and_renews(store):
     assert len(store.machine.leases) == 1
 
 
-def test_same_value_on_key_without_lease_is_a_write(store):
+def test_put_with_ttl_of_same_value_writes_key_that_has_no_lease(store):
     store.execute("put", "/t", b"1")
     assert store.execute("put_with_ttl", "/t", b"1", 100) == (3, 2, None, False)
 
@@ -150,7 +150,7 @@ def test_find_expired_is_limited_and_ordered_by_deadline(store):
     assert store.machine.leases.next_deadline() == 1_096
 
 
-def test_lease_with_moved_deadline_is_listed_once(store):
+def test_find_expired_returns_lease_once_after_its_deadline_changed(store):
     """A duplicate would displace another lease from the `expire` command."""
     for ttl_ms in (100, 50, 100):
         store.execute("put_with_ttl", "/t", b"1", ttl_ms)
@@ -169,7 +169,7 @@ def test_deadline_heap_stays_bounded():
         removed_id = leases.set_key_ttl("/ended", 0, 10**9, n)
         leases.detach(removed_id, "/ended")
         assert leases.set_key_ttl("/kept", renewed_id, 10**8 - 3 * n, n) == renewed_id
-    assert len(leases._heap) < 2_000
+    assert len(leases._deadline_heap) < 2_000
     assert leases.next_deadline() == leases.get(renewed_id).deadline_ms
     assert len(leases) == 1
 

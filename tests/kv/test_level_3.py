@@ -61,7 +61,7 @@ def test_level_3_commands_are_rejected_at_level_2(command):
     ],
     ids=lambda command: command[0],
 )
-def test_level_2_commands_pass_level_check(command):
+def test_level_2_commands_are_accepted_at_feature_level_2(command):
     assert level_2.check(request(*command)) is None
 
 
@@ -73,7 +73,7 @@ def test_level_2_commands_pass_level_check(command):
         (("txn", (("version", "=", "/k/", "/k0", 1),), ()),),
     ],
 )
-def test_read_limit_rises_at_level_3(steps):
+def test_txn_read_limit_rises_at_feature_level_3(steps):
     store = store_with_keys(1_001, level=2)
     with pytest.raises(errors.RequestTooLarge):
         store.execute("txn", (), steps)
@@ -92,7 +92,7 @@ def test_many_range_steps_count_towards_the_read_limit(monkeypatch):
         Driver().execute("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
 
 
-def test_counting_deleted_spans_counts_towards_read_limit():
+def test_key_counting_in_deleted_ranges_is_charged_to_txn_read_limit():
     deletes = [("delete_range", f"/{number}/", f"/{number}0") for number in range(100, 200)]
     count = "range", "", 1, True, None, None, None, "key", False, 0, None, 0, None, True
     steps = (*deletes, *[("txn", (), (count,) * 100)] * 20)
@@ -103,7 +103,7 @@ def test_counting_deleted_spans_counts_towards_read_limit():
         Driver().execute("txn", (), steps)
 
 
-def test_transaction_estimate_counts_only_ranges():
+def test_visited_records_estimate_of_txn_counts_only_ranges():
     history = store_with_keys(300).machine.history
     one_key = "range", "", None, False, "/k/1", "/k/1\0"
     assert (
@@ -132,7 +132,7 @@ def test_lease_ids_compare_as_signed_numbers():
     assert outcomes == [True, False]
 
 
-def test_strict_compaction_rejects_repeated_revision():
+def test_strict_compaction_rejects_already_compacted_revision():
     store = store_with_keys(5)
     store.execute("compact", 3, True)
     store.execute("compact", 3)
@@ -174,7 +174,7 @@ def test_txn_shows_counter_mark_as_json_only_from_level_3():
         assert store.execute("txn", (), (("get", MARK_KEY),))[1][0][0][1] == value
 
 
-def test_nospace_alarm_blocks_growth_until_all_are_disarmed():
+def test_store_cannot_grow_until_all_nospace_alarms_are_disarmed():
     store = store_with_keys(2)
     assert [store.execute("alarm", member, "nospace", True)[0] for member in (1, 1, 2)] == [True, False, True]
     store.execute("alarm", 1, "nospace", False)

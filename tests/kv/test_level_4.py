@@ -70,7 +70,7 @@ def statuses(store, sender, *commands):
 
 
 @credentials
-def test_lock_expires_after_its_path_is_revoked(sender):
+def test_lock_expires_after_holder_loses_write_permission(sender):
     store = lock_holder(sender)
     store.execute("user_set", "app", (), ("/b",))
     store.tick(600)
@@ -107,7 +107,7 @@ def test_new_user_of_the_same_name_cannot_renew_old_lock(sender):
 
 
 @credentials
-def test_key_attached_by_an_admin_is_checked_until_it_is_deleted(sender):
+def test_forbidden_key_attached_by_admin_denies_lease_use_until_deleted(sender):
     store = lock_holder(sender)
     store.execute("put", "/secret", b"", False, LEASE_ID)
     assert statuses(store, sender, *WRITES, LIST_KEYS) == [DENIED] * 6
@@ -143,7 +143,7 @@ def test_raising_level_to_4_marks_all_members_unconfirmed(level):
 
 @pytest.mark.parametrize("level", [1, 2, 3])
 @pytest.mark.parametrize("is_held", [False, True])
-def test_recovery_raises_feature_level_to_latest_unless_held(level, is_held):
+def test_recovery_raises_feature_level_to_latest_unless_pinned(level, is_held):
     key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
     machine = machine_after(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
@@ -156,7 +156,7 @@ def test_recovery_raises_feature_level_to_latest_unless_held(level, is_held):
 # ---------------------------------------------------------------- copies of user records
 
 
-def test_user_copies_need_level_4():
+def test_user_copies_command_needs_feature_level_4():
     with pytest.raises(errors.ProtocolVersion, match="needs feature level 4"):
         feature_levels.check_operation(UserCopiesOp.declaration, 3)
 
@@ -233,7 +233,7 @@ def test_user_copies_never_change_application_keys(seed):
     store.check_equal()
 
 
-def test_full_store_can_disable_but_not_enable_copies():
+def test_full_store_can_disable_but_not_enable_user_record_copies():
     store = Driver()
     store.execute("user_set", "ann", (), ())
     store.execute("alarm", 1, "nospace", True)

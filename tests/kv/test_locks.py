@@ -92,7 +92,7 @@ def test_lock_is_granted_in_request_order(store):
     store.check_equal()
 
 
-def test_new_value_keeps_queue_position(store):
+def test_lock_request_with_new_value_keeps_queue_position(store):
     token, _ = lock(store, "/leader", 1, b"old")
     assert lock(store, "/leader", 1, b"new") == (token, 0)
     assert store.value("/leader/1") == b"new"
@@ -122,7 +122,7 @@ def test_lock_cannot_create_reserved_key(store, name):
 
 def test_full_lock_queue_rejects_new_waiters(store, monkeypatch):
     """Clients that are already in the queue stay in it."""
-    monkeypatch.setattr(limits, "MAX_LOCK_KEYS", 2)
+    monkeypatch.setattr(limits, "MAX_KEYS_PER_LOCK", 2)
     lock(store, "/a", 1)
     lock(store, "/a", 2)
     with pytest.raises(errors.InvalidArgument, match="choose a name"):

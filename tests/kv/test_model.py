@@ -663,6 +663,6 @@ MachineVersusModel.TestCase.settings = settings(
 TestMachineMatchesModel = MachineVersusModel.TestCase
 
 
-def test_model_stays_within_session_serial_limit():
+def test_session_serial_limit_exceeds_serials_used_by_reference_model():
     """The model uses 20 serials of one session and little data, so that it does not have to implement the limits."""
     assert SESSION_SERIALS > 30

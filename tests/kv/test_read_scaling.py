@@ -50,7 +50,7 @@ def drain(watches):
 
 @pytest.mark.parametrize("events_per_key", [1, 10, 1_000])
 def test_count_at_past_revision_matches_naive_count(monkeypatch, events_per_key):
-    monkeypatch.setattr(counts, "EVENTS_PER_KEY", events_per_key)
+    monkeypatch.setattr(counts, "EVENT_CHECKS_PER_KEY_LOOKUP", events_per_key)
     rng, history = random.Random(events_per_key), History()
     for _ in range(1_000):
         apply_random_change(history, rng)
@@ -72,8 +72,8 @@ def random_selection(rng):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_indexed_watch_gets_same_events_as_full_scan(monkeypatch, seed):
-    monkeypatch.setattr(event_index, "RUN_EVENTS", 16)
-    monkeypatch.setattr(events, "UNINDEXED_EVENTS", seed)
+    monkeypatch.setattr(event_index, "EVENTS_PER_RUN", 16)
+    monkeypatch.setattr(events, "MAX_LINEAR_SCAN_EVENTS", seed)
     rng, history = random.Random(seed), History()
     watches = Watches(history)
     for number in range(150):
@@ -100,7 +100,7 @@ def test_indexed_watch_gets_same_events_as_full_scan(monkeypatch, seed):
         assert received == expected
         assert watches.progress_revision(number) == history.revision
         watches.remove(number)
-    assert len(watches.index._runs) <= len(history.events) // 16 + 2
+    assert len(watches.index._sorted_runs) <= len(history.events) // 16 + 2
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_indexed_watch_gets_same_events_as_full_scan(monkeypatch, seed):
     ],
     ids=["count", "page with total", "transaction with total"],
 )  # fmt: skip
-def test_past_count_cost_does_not_grow_with_keys(build_request):
+def test_cpu_work_of_count_at_past_revision_does_not_grow_with_keys(build_request):
     def measure(size):
         history = history_with_keys(size)
         read_request = build_request(history.revision)
@@ -126,7 +126,7 @@ def test_past_count_cost_does_not_grow_with_keys(build_request):
     assert measure(3_000) < 1.5 * measure(300)
 
 
-def test_narrow_count_cost_does_not_grow_with_history():
+def test_cpu_work_of_counting_small_range_does_not_grow_with_history():
     def measure(rounds):
         history = history_with_keys(100, rounds)
         return count_executed_lines(lambda: counts.count_keys_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
@@ -135,7 +135,7 @@ def test_narrow_count_cost_does_not_grow_with_history():
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_write_txn_is_charged_per_key_for_past_count(monkeypatch, level):
+def test_count_at_past_revision_in_write_txn_charges_read_limit_per_key(monkeypatch, level):
     """Replicas of earlier releases reject such a transaction, so every replica must."""
     monkeypatch.setattr("danube_raft.kv.transaction.read_limits", lambda _: (20, 1 << 20))
     store = Driver(level)
@@ -145,7 +145,7 @@ def test_write_txn_is_charged_per_key_for_past_count(monkeypatch, level):
     assert store.read("read_txn", (), (step,))[1][0][2] == 30
 
 
-def test_watch_open_resume_and_close_cost_is_linear():
+def test_cpu_work_to_open_resume_and_close_watches_is_linear():
     """There are ten times as many watches, and each resumes ten times as many events back."""
 
     def measure(size):
@@ -163,7 +163,7 @@ def test_watch_open_resume_and_close_cost_is_linear():
     assert measure(1_000) < 12 * measure(100)
 
 
-def test_collect_resumes_limited_number_of_watches():
+def test_one_collect_call_catches_up_a_bounded_number_of_watches():
     def measure(size):
         watches = Watches(history_with_keys(100))
         for number in range(size):
@@ -176,7 +176,7 @@ def test_collect_resumes_limited_number_of_watches():
 @pytest.mark.parametrize(
     ("start", "credit"), [(None, CREDIT), (1, 0), (1_000, CREDIT)], ids=["idle", "no credit", "future"]
 )
-def test_write_cost_does_not_grow_with_unrelated_watches(start, credit):
+def test_cpu_work_per_write_does_not_grow_with_unrelated_watches(start, credit):
     def measure(size):
         history = history_with_keys(5)
         watches = Watches(history)

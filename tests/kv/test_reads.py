@@ -96,7 +96,7 @@ def test_pages_show_one_revision_despite_writes(store, limit, reverse):
     assert values == sorted(keys, reverse=reverse)
 
 
-def test_page_respects_byte_limit_but_has_one_record(store):
+def test_page_respects_byte_limit_but_holds_at_least_one_record(store):
     for n in range(4):
         store.execute("put", f"/k{n}", b"x" * 1_000)
     page_limits = reads.PageLimits(5_000, 2_200)
@@ -124,7 +124,7 @@ def test_page_at_compacted_revision_raises_compacted(store):
     assert caught.value.details == 5
 
 
-def test_token_with_future_revision_is_rejected(store):
+def test_continue_token_with_future_revision_is_rejected(store):
     _fill(store, "/a", "/b")
     token = codec.pack((1, 9, "/b", False))
     with pytest.raises(FutureRevision):
@@ -140,13 +140,13 @@ def test_token_with_future_revision_is_rejected(store):
         codec.pack((True, 2, "/b", False)), codec.pack((1, 2, "/b", 0)), b"\x91" * 2_000,
     ],
 )  # fmt: skip
-def test_malformed_token_is_rejected(store, token):
+def test_malformed_continue_token_is_rejected(store, token):
     _fill(store, "/a", "/b", "0")
     with pytest.raises(InvalidArgument):
         store.read("range", "/", 1, token)
 
 
-def test_token_with_other_revision_is_rejected(store):
+def test_continue_token_is_rejected_if_request_names_other_revision(store):
     _fill(store, "/a", "/b")
     token = store.read("range", "/", 1)[1]
     assert _keys(store.read("range", "/", 1, token, 3)) == ["/b"]
@@ -199,8 +199,8 @@ def test_read_rejects_compacted_and_future_revisions(store):
         assert future.value.details == 6
 
 
-def test_count_is_paginated_by_limit_or_work(store, monkeypatch):
-    monkeypatch.setattr("danube_raft.kv.counts.EVENTS_PER_KEY", 1)
+def test_key_count_is_paginated_by_request_limit_or_scan_budget(store, monkeypatch):
+    monkeypatch.setattr("danube_raft.kv.counts.EVENT_CHECKS_PER_KEY_LOOKUP", 1)
     _fill(store, *[f"/k{n}" for n in range(5)])
     store.execute("delete_prefix", "/k")
     page_limits = reads.PageLimits(2, 1 << 20, max_count_keys=4)

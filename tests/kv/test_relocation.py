@@ -9,7 +9,7 @@ from kv_replica import random_entries
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import RECOVERY_BUMP, relocate
+from danube_raft.kv.relocation import REVISION_AND_ID_BUMP, relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -48,7 +48,7 @@ def test_relocation_preserves_records_leases_and_sessions(seed, count):
     after = machine
     relocate(after, NEW_CONFIGURATION)
     assert dump(clone(after)) == dump(after)
-    assert after.revision == after.history.compaction_revision == before.revision + RECOVERY_BUMP
+    assert after.revision == after.history.compaction_revision == before.revision + REVISION_AND_ID_BUMP
     assert (after.applied_index, after.applied_term) == (before.applied_index, before.applied_term)
     assert after.configuration == NEW_CONFIGURATION
     assert after.origins == {}
@@ -60,11 +60,11 @@ def test_relocation_preserves_records_leases_and_sessions(seed, count):
             continue
         assert new_record[VALUE] is not None
         assert record[VALUE] is not None
-        assert int(new_record[VALUE]) == int(record[VALUE]) + RECOVERY_BUMP
+        assert int(new_record[VALUE]) == int(record[VALUE]) + REVISION_AND_ID_BUMP
         assert (new_record[MOD_REVISION], new_record[VERSION]) == (after.revision, record[VERSION] + 1)
     assert dump(after)["leases"] == dump(before)["leases"]
     assert dump(after)["sessions"] == dump(before)["sessions"]
-    assert after.leases.next_id == before.leases.next_id + RECOVERY_BUMP
+    assert after.leases.next_id == before.leases.next_id + REVISION_AND_ID_BUMP
 
 
 @pytest.mark.parametrize("seed", range(20, 26))
@@ -97,15 +97,15 @@ def test_old_cluster_revisions_raise_compacted():
         driver.execute("put", "/a", b"%d" % number)
     new_store = relocated_store(driver)
     last = driver.machine.revision
-    for revision in (1, last, last + 1, last + RECOVERY_BUMP - 1):
+    for revision in (1, last, last + 1, last + REVISION_AND_ID_BUMP - 1):
         with pytest.raises(Compacted):
             new_store.read("get", "/a", revision)
-    for start in (2, last, last + 1, last + RECOVERY_BUMP):
+    for start in (2, last, last + 1, last + REVISION_AND_ID_BUMP):
         with pytest.raises(Compacted):
             new_store.watch(start, "/a", start)
-    new_store.watch("new", "/a", last + RECOVERY_BUMP + 1)
+    new_store.watch("new", "/a", last + REVISION_AND_ID_BUMP + 1)
     new_store.execute("put", "/a", b"new")
-    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + RECOVERY_BUMP + 1]
+    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + REVISION_AND_ID_BUMP + 1]
 
 
 def test_compare_and_swap_matches_only_backed_up_revision():
@@ -131,7 +131,7 @@ def test_retried_write_is_applied_once_after_relocation():
     assert results is not None
     assert results[0][0] == 0
     assert new_store.value("/late") == b""
-    assert new_store.execute("allocate_id", "n")[0] == 3 + RECOVERY_BUMP + 1
+    assert new_store.execute("allocate_id", "n")[0] == 3 + REVISION_AND_ID_BUMP + 1
     new_store.check_equal()
 
 
@@ -148,7 +148,7 @@ def test_relocation_preserves_remaining_ttl():
     new_store.check_equal()
 
 
-def test_relocation_drops_batch_origins():
+def test_relocation_drops_batch_dedup_state_of_old_nodes():
     """The new cluster may allocate the same node ids, however unlikely."""
     driver = Driver()
     driver.execute("put", "/a", b"1")
@@ -174,7 +174,7 @@ def test_nearly_full_counter_is_exhausted_by_relocation():
 
 def test_relocation_rejects_exhausted_lease_ids():
     machine = Machine()
-    machine.leases = Leases.restore(MAX_INTEGER - RECOVERY_BUMP - 1, [])
+    machine.leases = Leases.restore(MAX_INTEGER - REVISION_AND_ID_BUMP - 1, [])
     with pytest.raises(InvalidArgument, match="too often"):
         relocate(machine, NEW_CONFIGURATION)
 

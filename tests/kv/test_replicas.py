@@ -9,7 +9,7 @@ ROOT = Path(__file__).parent.parent.parent
 REPLICA_SCRIPT = ROOT / "tests" / "support" / "kv_replica.py"
 
 
-def test_replicas_agree_regardless_of_hash_seed_and_origin():
+def test_replicas_agree_regardless_of_python_hash_seed_and_proposer():
     """Depending on set order, or a result that differs between the origin and other nodes, would cause divergence."""
     processes = [
         subprocess.Popen(

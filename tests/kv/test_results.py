@@ -12,8 +12,8 @@ from danube_raft.errors import (
     StaleSerial,
 )
 from danube_raft.kv import limits
-from danube_raft.kv.record import record_cost
-from danube_raft.kv.results import nested_bytes
+from danube_raft.kv.record import record_state_bytes
+from danube_raft.kv.results import nested_field_bytes
 from danube_raft.wire.limits import MAX_INTEGER
 
 CLIENT = 5
@@ -61,7 +61,7 @@ def test_cached_rejection_has_no_message_but_client_gets_one(monkeypatch, prepar
     assert cached_result == (error.code, store.machine.revision, (details,))
 
 
-def test_session_rejections_have_messages(monkeypatch):
+def test_stale_serial_and_session_limit_errors_explain_their_cause(monkeypatch):
     store = Driver()
     store.execute("put", "/a", b"", client_id=CLIENT, serial=7)
     with pytest.raises(StaleSerial, match="discarded the results below serial 7"):
@@ -76,7 +76,7 @@ def test_session_rejections_have_messages(monkeypatch):
         store.execute("put", "/a", b"", client_id=CLIENT + 1, serial=1)
 
 
-def test_record_costs_the_same_in_result_and_history():
+def test_record_adds_same_state_bytes_in_cached_result_and_history():
     record = ("/é", b"value", 2, 3, 2, 0, 1_700_000_000_000)
-    assert nested_bytes((3, 2, record)) == record_cost(record)
-    assert nested_bytes((3, 2, None)) == 0
+    assert nested_field_bytes((3, 2, record)) == record_state_bytes(record)
+    assert nested_field_bytes((3, 2, None)) == 0

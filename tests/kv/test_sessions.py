@@ -73,7 +73,7 @@ def test_missing_low_water_discards_all_earlier_results(store):
     assert _put(store, 998)[0] == code(StaleSerial)
 
 
-def test_oldest_outstanding_write_is_always_accepted(store):
+def test_oldest_outstanding_write_is_accepted_at_session_serial_limit(store):
     """The write was lost, and all later writes of its client were applied. Only its completion raises the low-water
     mark, so a session that rejects it is stuck.
     """
@@ -98,11 +98,11 @@ def test_idle_session_expires_by_cluster_time(store):
     _put(store, 1, client_id=1)
     store.now += 1_000
     _put(store, 1, client_id=2)
-    store.now += limits.SESSION_IDLE_MS - 1_000
+    store.now += limits.SESSION_IDLE_TIMEOUT_MS - 1_000
     store.tick(0)
     assert list(cached_serials(store.machine)) == [2]
     _put(store, 2, client_id=2)
-    store.now += limits.SESSION_IDLE_MS - 1
+    store.now += limits.SESSION_IDLE_TIMEOUT_MS - 1
     store.tick(0)
     assert len(store.machine.sessions) == 1
     store.tick(1)
@@ -123,7 +123,7 @@ def test_new_client_evicts_least_recently_used_session(store, monkeypatch):
 
 
 def test_session_outlives_retry_window():
-    assert WRITE_RETRY_MS + REQUEST_MS < WRITE_SETTLED_MS < limits.SESSION_IDLE_MS
+    assert WRITE_RETRY_MS + REQUEST_MS < WRITE_SETTLED_MS < limits.SESSION_IDLE_TIMEOUT_MS
 
 
 def test_session_within_retry_window_is_not_evicted(store, monkeypatch):
@@ -148,10 +148,10 @@ def test_large_result_is_cached_without_record(store):
     assert len(first[2][1][1]) == limits.MAX_CACHED_RESULT_BYTES
     retry_result = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
     assert retry_result == (0, 3, (1, None))
-    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_OVERHEAD_BYTES
 
 
-def test_nested_fields_count_towards_result_size_limit(store, monkeypatch):
+def test_nested_fields_count_towards_cached_result_size_limit(store, monkeypatch):
     large = ("/a", b"x" * (limits.MAX_CACHED_RESULT_BYTES // 2), 2, 2, 1, 0, 0)
     monkeypatch.setitem(Machine._handlers, "digest", lambda *_: (7, (large,), ((1, large),)))
     store.result("digest", client_id=1, serial=1)
@@ -164,14 +164,14 @@ def test_cached_results_count_towards_state_size(store):
     for serial in (1, 2, 3):
         store.result("put", "/a", b"x" * 1_000, True, client_id=1, serial=serial, low_water=1)
     cached_bytes = store.machine.sessions.cached_bytes
-    assert cached_bytes > 3_000 + 3 * limits.CACHED_RESULT_BYTES
+    assert cached_bytes > 3_000 + 3 * limits.CACHED_RESULT_OVERHEAD_BYTES
     assert store.machine.state_bytes == store.machine.history.state_bytes + cached_bytes
     _put(store, 4, 3)
-    assert store.machine.sessions.cached_bytes == cached_bytes // 3 + limits.CACHED_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == cached_bytes // 3 + limits.CACHED_RESULT_OVERHEAD_BYTES
     _put(store, 50, 50)
-    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_BYTES
+    assert store.machine.sessions.cached_bytes == limits.CACHED_RESULT_OVERHEAD_BYTES
     store.result("put", "/a", b"x", True, client_id=1, serial=51, low_water=51)
-    store.tick(limits.SESSION_IDLE_MS)
+    store.tick(limits.SESSION_IDLE_TIMEOUT_MS)
     assert store.machine.sessions.cached_bytes == 0
 
 
@@ -180,7 +180,7 @@ def test_writes_without_session_are_not_deduplicated(store):
     assert len(store.machine.sessions) == 0
 
 
-def test_low_water_jump_keeps_result_at_the_mark(store):
+def test_raising_low_water_mark_keeps_cached_result_of_that_serial(store):
     for serial in (1, 2, 900):
         _put(store, serial, 1)
     _put(store, 901, 900)
@@ -208,7 +208,7 @@ def test_restored_replica_handles_sessions_identically(seed, monkeypatch):
         stamp += rng.choice((0, 0, 1, WRITE_SETTLED_MS if rng.random() < 0.1 else 1))
         # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
-            limits, "MAX_STATE_BYTES", machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_BYTES, 5_000))
+            limits, "MAX_STATE_BYTES", machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_OVERHEAD_BYTES, 5_000))
         )
         put = payload(
             "put",
@@ -235,9 +235,9 @@ def test_reallocation_preserves_sessions_and_results():
     for now_ms, (session_id, serial, low_water, result) in enumerate(writes):
         assert sessions.deduplicate(session_id, serial, low_water, now_ms) is None
         sessions.cache_result(session_id, serial, result, now_ms)
-    before = list(sessions.export()), sessions.cached_bytes, dict(sessions._counts_by_key)
+    before = list(sessions.export()), sessions.cached_bytes, dict(sessions._session_count_by_access_key)
     sessions.reallocate()
-    assert (list(sessions.export()), sessions.cached_bytes, sessions._counts_by_key) == before
+    assert (list(sessions.export()), sessions.cached_bytes, sessions._session_count_by_access_key) == before
     for session_id, serial, low_water, result in writes:
         cached_result = sessions.deduplicate(session_id, serial, low_water, 10)
         assert cached_result == result

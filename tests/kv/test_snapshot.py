@@ -62,7 +62,7 @@ def test_repeatedly_restored_machine_equals_original(seed):
     assert encode_snapshot(other) == encode_snapshot(machine)
 
 
-def test_snapshot_is_independent_of_hash_seed_and_origin():
+def test_snapshot_is_independent_of_python_hash_seed_and_proposer():
     script = (
         "import sys, hashlib; from kv_replica import build_replica; from danube_raft.kv.snapshot import encode\n"
         "data = b''.join(encode(build_replica(sys.argv[1] == 'origin')[0]))\n"
@@ -97,10 +97,10 @@ def test_snapshot_is_independent_of_dict_order():
 
 def test_restore_reports_progress_per_block(monkeypatch):
     """Millions of keys take longer than the watchdog allows without a report."""
-    monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 10)
+    monkeypatch.setattr(snapshot, "MAX_BLOCK_ITEMS", 10)
     data = encode_snapshot(populated_machine())
     _, *blocks = codec.unpack_stream(data[1:])
-    assert len(blocks) > 2 * len(snapshot.SECTIONS)
+    assert len(blocks) > 2 * len(snapshot.SECTION_NAMES)
     events = []
 
     def read():
@@ -131,7 +131,7 @@ def test_snapshot_excludes_deadline_heap():
 
 def test_apply_during_encoding_does_not_change_snapshot(monkeypatch):
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 200)
-    monkeypatch.setattr(snapshot, "BLOCK_ITEMS", 5)
+    monkeypatch.setattr(snapshot, "MAX_BLOCK_ITEMS", 5)
     stream = list(random_entries(23, 300))
     machine = Machine()
     for entry in stream[:200]:
@@ -239,7 +239,7 @@ def test_empty_and_fully_compacted_stores_are_restored():
     assert dump(restored) == dump(driver.machine)
 
 
-def test_snapshot_has_configuration_time_and_origins():
+def test_snapshot_keeps_configuration_cluster_time_and_batch_dedup_state():
     machine = Machine()
     packed = pack_configuration(Configuration((Member(9, VOTER, "a:1", "a:2"),)))
     machine.apply(Entry(1, 3, KIND_CONFIGURATION, 77, 5, NO_ORIGIN, packed))

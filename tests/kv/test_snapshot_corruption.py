@@ -53,10 +53,10 @@ def test_newer_format_is_distinguished_from_corruption(full_snapshot):
         restore([b"\0" + full_snapshot[1:]])
 
 
-@pytest.mark.parametrize("section", range(len(snapshot.SECTIONS)))
+@pytest.mark.parametrize("section", range(len(snapshot.SECTION_NAMES)))
 def test_wrong_item_count_error_names_section(full_snapshot, section):
     counts = list(next(codec.unpack_stream(full_snapshot[1:]))[-1])
-    name = snapshot.SECTIONS[section]
+    name = snapshot.SECTION_NAMES[section]
     for delta in (1, -2):
         counts[section] += delta
         with pytest.raises(Corrupt, match=rf"section '{name}' has \d+ items, not {counts[section]}$"):
@@ -86,7 +86,7 @@ def test_random_corruption_raises_only_corrupt_or_newer_format(full_snapshot):
             restore([full_snapshot[:1], body])
 
 
-def test_state_is_not_built_before_final_checksum(full_snapshot, monkeypatch):
+def test_restore_builds_no_state_before_file_checksum_is_verified(full_snapshot, monkeypatch):
     def read():
         yield full_snapshot
         raise Corrupt("the file does not match its SHA-256")

@@ -268,7 +268,7 @@ def test_range_orders_keys_by_bytes(store):
 
 
 @pytest.mark.parametrize("relation", [{}, ({},)])
-def test_non_string_relation_is_rejected(relation):
+def test_txn_condition_with_non_string_operator_is_rejected(relation):
     with pytest.raises(errors.InvalidArgument, match="relation"):
         check_call("txn", ((("version", relation, "/a", None, 1),), ()))
 
@@ -281,7 +281,7 @@ def test_delete_range_skips_counter_created_in_same_txn(store):
     assert store.value("/counters/n") == b"1"
 
 
-def test_delete_range_over_counters_has_bounded_cost(store, monkeypatch):
+def test_delete_range_over_counters_takes_bounded_cpu_work(store, monkeypatch):
     store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
     with pytest.raises(errors.RequestTooLarge):
         store.execute("txn", (), (("delete_range", "/c", None, True),))

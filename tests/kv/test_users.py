@@ -66,7 +66,7 @@ def is_denied(result):
         ("*", [("/", True), ("", True), ("x", False)], []),
     ],
 )
-def test_path_covers_its_key_and_descendants(path, covered, not_covered):
+def test_permission_path_covers_its_key_and_descendants(path, covered, not_covered):
     paths = PathSet((path,))
     assert all(paths.covers(RequiredPermission(permissions.READ, *case)) for case in covered)
     assert not any(paths.covers(RequiredPermission(permissions.READ, *case)) for case in not_covered)
@@ -86,7 +86,7 @@ def test_range_is_granted_only_if_all_its_keys_are(path, key, start, end, prefix
         assert effective_permissions.find_missing(GetOp(key).required_permissions()) is None
 
 
-def test_range_is_granted_only_within_path():
+def test_range_access_is_granted_only_within_permitted_path():
     """No range may extend beyond the permission, as was possible in etcd (GHSA-xg4h-6gfc-h4m8)."""
     effective_permissions = EffectivePermissions(read=("/t",))
     for prefix, start, end in (
@@ -126,7 +126,7 @@ def test_only_user_commands_write_user_records(store):
             store.execute(*command)
 
 
-def test_user_set_keeps_access_keys_and_removed_key_is_rejected(store):
+def test_user_set_keeps_access_keys_and_removed_access_key_is_rejected(store):
     add_user(store, read=("/a",))
     store.execute("user_set", "u", (), ("/a",))
     assert store.result_for(KEY, "put", "/a", b"1")[0] == 0
@@ -221,7 +221,7 @@ def test_retry_after_revocation_returns_redacted_result(store):
     assert store.result_for(KEY, "put", "/a", b"2", client_id=5, serial=1)[0] == code(StaleSerial)
 
 
-def test_retry_with_other_key_does_not_leak_record(store):
+def test_retry_naming_permitted_key_does_not_leak_forbidden_record(store):
     add_user(store, write=("/a", "/b"))
     store.result_for(KEY, "put", "/a", b"secret")
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)[2][2]
@@ -238,7 +238,7 @@ def test_sessions_are_separate_per_access_key(store):
 
 
 def test_sessions_per_access_key_are_limited(store, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_SESSIONS_PER_KEY", 2)
+    monkeypatch.setattr(limits, "MAX_SESSIONS_PER_ACCESS_KEY", 2)
     add_user(store, write=("/a",))
     for client_id in (1, 2):
         assert store.result_for(KEY, "put", "/a", b"v", client_id=client_id, serial=1)[0] == 0
@@ -247,7 +247,7 @@ def test_sessions_per_access_key_are_limited(store, monkeypatch):
     store.execute("put", "/a", b"v", client_id=3, serial=1)
     store.machine = restore([encode_snapshot(store.machine)])
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == code(Overloaded)
-    store.tick(limits.SESSION_IDLE_MS)
+    store.tick(limits.SESSION_IDLE_TIMEOUT_MS)
     assert store.result_for(KEY, "put", "/a", b"v", client_id=3, serial=1)[0] == 0
 
 
@@ -316,7 +316,7 @@ def test_placeholder_key_is_rejected_as_access_key():
     assert driver.result_for(key_of_user("bob"), "put", "/b", b"")[0] == 0
 
 
-def test_key_permission_covers_single_key_range():
+def test_permission_on_key_allows_range_containing_only_that_key():
     driver = Driver()
     driver.execute("user_set", "bob", (), ("/b",), False)
     for end, status in (("/b\0", 0), ("/b\0\0", code(PermissionDenied)), ("/b\1", code(PermissionDenied))):

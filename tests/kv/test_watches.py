@@ -52,7 +52,7 @@ def wall_time_ms(store):
     return 1_700_000_000_000 + store.now
 
 
-def test_past_watch_replays_then_follows(store):
+def test_watch_from_past_revision_replays_history_then_gets_new_events(store):
     for n in range(3):
         store.execute("put", f"/a{n}", b"x")
     store.watch("w", "/a", 3)
@@ -61,7 +61,7 @@ def test_past_watch_replays_then_follows(store):
     assert _summarize(store.events()["w"]) == [(0, "/a9", 5)]
 
 
-def test_future_watch_gets_no_older_events(store):
+def test_watch_from_future_revision_gets_no_earlier_events(store):
     """In etcd#20221, a watch from a future revision first received older events."""
     store.watch("w", "", 5)
     assert store.watches.progress_revision("w") == 1
@@ -74,7 +74,7 @@ def test_future_watch_gets_no_older_events(store):
     assert _summarize(store.events()["w"]) == [(0, "/five", 5), (0, "/six", 6)]
 
 
-def test_new_watch_skips_undistributed_events(store):
+def test_new_watch_gets_no_earlier_event_still_pending_for_others(store):
     store.watch("old", "")
     store.execute("put", "/a", b"x")
     assert store.watch("new", "") == 3
@@ -150,7 +150,7 @@ def test_credit_decreases_by_frame_size_and_is_capped(store):
     store.watches.add_credit("nobody", 5, 5)
 
 
-def test_equal_watches_share_one_packed_frame(store, monkeypatch):
+def test_watches_with_same_prefix_and_options_share_one_encoded_frame(store, monkeypatch):
     for n in range(1_000):
         store.watch(n, ("/b", "/a"))
     store.watch("other", ("/a", "/b"), prev=True)
@@ -169,7 +169,7 @@ def test_equal_watches_share_one_packed_frame(store, monkeypatch):
     assert len(pack_calls) == 2
 
 
-def test_event_is_matched_only_against_its_own_prefixes(store, monkeypatch):
+def test_event_is_checked_only_against_watches_with_matching_prefix(store, monkeypatch):
     for n in range(1_000):
         store.watch(n, f"/topics/{n:04d}/")
     store.events()
@@ -187,7 +187,7 @@ def test_event_is_matched_only_against_its_own_prefixes(store, monkeypatch):
     assert store.watches.progress_revision(999) == 301
 
 
-def test_large_revision_is_split_into_flagged_frames(store):
+def test_large_revision_is_split_into_frames_with_has_more_flag(store):
     for n in range(10):
         store.execute("put", f"/k{n}", b"x")
     store.watch("front", "/k")
@@ -208,7 +208,7 @@ def test_large_revision_is_split_into_flagged_frames(store):
     assert [(last, has_more) for _, last, has_more in frames["front"]] == [*[(12, True)] * 3, (13, False)]
 
 
-def test_progress_excludes_partly_delivered_revision(store):
+def test_progress_revision_excludes_partly_delivered_revision(store):
     """A client that resumed from such a mark would miss the other half (etcd#15220)."""
     for n in range(10):
         store.execute("put", f"/k{n}", b"x")
@@ -269,7 +269,7 @@ def test_removed_watch_gets_nothing_and_leaks_nothing(store):
     store.watches.remove("x")
     watches = store.watches
     assert (watches._groups, watches._catch_up_queue, watches._stalled_groups) == ({}, {}, {})
-    assert (watches._by_prefix._items, watches._by_prefix._lengths) == ({}, [])
+    assert (watches._groups_by_prefix._items_by_prefix, watches._groups_by_prefix._sorted_prefix_lengths) == ({}, [])
 
 
 def test_duplicate_watch_id_is_rejected(store):
@@ -321,7 +321,7 @@ def test_watches_continue_across_installed_snapshot(store):
     assert received == {"front": [(0, "/a", 5), (0, "/a", 6)], "slow": ["compacted"], "future": [(0, "/a", 6)]}
 
 
-def test_snapshot_without_needed_events_compacts_watch(store):
+def test_watch_fails_as_compacted_if_installed_snapshot_lacks_its_events(store):
     store.watch("front", "/none")
     store.events()
     newer_store = Driver()
@@ -376,7 +376,7 @@ def test_watch_on_empty_history_gets_nothing(store):
     assert watches.progress_revision("w") == 1
 
 
-def test_scan_budget_never_ends_inside_a_revision(store, monkeypatch):
+def test_event_scan_out_of_budget_stops_only_at_revision_boundary(store, monkeypatch):
     """Otherwise a frame would mark a revision as complete although the rest follows in the next call."""
     for n in range(10):
         store.execute("put", f"/k{n}", b"x")
@@ -390,7 +390,7 @@ def test_scan_budget_never_ends_inside_a_revision(store, monkeypatch):
     assert len(store.poll("/k", 11)[0]) == 10
 
 
-def test_progress_excludes_distributed_but_unsent_events(store):
+def test_progress_revision_excludes_queued_but_unsent_events(store):
     """Compaction distributes them early. The watch does not have them before they are collected."""
     store.watch("w", "/a")
     store.events()
@@ -443,7 +443,7 @@ def test_synced_watches_do_not_starve_unsynced_watches(store):
     raise AssertionError("the unsynced watch was starved")
 
 
-def test_huge_revision_is_distributed_in_steps_and_sent_whole(store):
+def test_huge_revision_is_matched_in_steps_and_delivered_whole(store):
     """Otherwise all writes would be blocked during the distribution."""
     for n in range(10):
         store.execute("put", f"/k{n}", b"x")

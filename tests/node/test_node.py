@@ -10,7 +10,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientDisconnected, FromClient, FromPeer
-from danube_raft.node.kv_server.watches import NOTIFY_RETRY_MS
+from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.codec import pack
@@ -335,14 +335,14 @@ def test_full_queue_closes_watch_and_retries_the_error():
     other_envelope = (b"other", b"")
     node.send("put", "/a", b"1", envelope=other_envelope)
     node.settle()
-    node.advance(5 * NOTIFY_RETRY_MS)
+    node.advance(5 * OVERFLOW_ERROR_RETRY_MS)
     node.full_connections = set()
     node.send("put", "/a", b"2", envelope=other_envelope)
     node.settle()
     assert node.pop_replies(watch) == [], "nothing follows the lost frame"
-    node.advance(NOTIFY_RETRY_MS)
+    node.advance(OVERFLOW_ERROR_RETRY_MS)
     assert [reply[2] for reply in node.pop_replies(watch)] == [errors.Overloaded.code]
-    node.advance(10 * NOTIFY_RETRY_MS)
+    node.advance(10 * OVERFLOW_ERROR_RETRY_MS)
     assert node.pop_replies(watch) == []
     new_watch = node.send("watch", "/a", 2)
     node.settle()
@@ -456,7 +456,7 @@ def test_internal_value_error_is_not_a_bad_request(monkeypatch):
     def fail(*_):
         raise ValueError("a bug")
 
-    monkeypatch.setitem(node.kv._operations, "get", fail)
+    monkeypatch.setitem(node.kv._request_handlers, "get", fail)
     node.send("get", "/a")
     with pytest.raises(ValueError, match="a bug"):
         node.settle()

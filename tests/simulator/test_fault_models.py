@@ -16,7 +16,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.handler import Handler
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.durable_mark import DurableMark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN
@@ -376,7 +376,7 @@ def test_slow_job_writes_the_same_snapshot_in_more_steps():
 
     def run_job(start_job):
         job = start_job(
-            SNAPSHOT_CHILD,
+            SNAPSHOT_PROCESS_NAME,
             partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryDirectory(), 77), Counter()), machine),
         )
         job.send_input(ZERO_CHAIN)

@@ -23,7 +23,7 @@ from danube_raft.kv.snapshot import encode
 from danube_raft.node import boot
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.node.system.forked_job import ForkedJob, JobFailure
@@ -230,7 +230,7 @@ class Workload:
         )
 
     def _snapshot(self, number, step):
-        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, self._snapshot_files, _state(*step)))
+        job = ForkedJob(SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self._snapshot_files, _state(*step)))
         job.send_input(self._chains[step.index])
         while (outcome := job.poll()) is None:
             select.select([], [], [], POLL_S)

@@ -11,7 +11,7 @@ from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.system.forked_job import SlicedJob
@@ -106,7 +106,7 @@ class SteppedKv(SteppedHandler):
     def serve(self, index=0, term=0):
         """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
         self.receive_from_consensus(local.LoadSnapshot(index, term), FOLLOWER)
-        self.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, index))
+        self.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, index))
         assert self.kv.admission.caught_up
         self.pop_sent(local.ReadIndex)
 

@@ -11,7 +11,7 @@ from wire_samples import REQUESTS
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
-from danube_raft.kv.transaction import Draft
+from danube_raft.kv.transaction import TxnDraft
 from danube_raft.wire import client, codec
 from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operation
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
@@ -36,13 +36,15 @@ def test_every_declared_class_is_an_operation_or_step():
 def test_every_write_and_step_has_a_handler():
     writes = {name for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
     assert writes == Machine._handlers.keys(), "add a handler to kv/machine.py"
-    assert {*STEPS, TXN} == Draft._handlers.keys(), "add a handler to kv/transaction.py"
+    assert {*STEPS, TXN} == TxnDraft._handlers.keys(), "add a handler to kv/transaction.py"
 
 
 def test_every_client_operation_is_routed_to_a_service():
     client_operations = {name for name, declaration in OPERATIONS.items() if declaration.kind != INTERNAL}
     node = SteppedNode()
-    assert client_operations == node.kv._operations.keys(), "add it to `operations` of a service in node/kv_server/"
+    assert client_operations == node.kv._request_handlers.keys(), (
+        "add it to `operations` of a service in node/kv_server/"
+    )
     node.close()
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.kv import accounts
-from danube_raft.kv.results import ALARM, NO_SUCH_KEY, RESERVED_KEY
+from danube_raft.kv.results import ALARM_ACTIVE, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.wire.client import (
@@ -95,9 +95,9 @@ _ERRORS_BY_CODE: Final[dict[int, tuple[Status, str]]] = {
 }
 """The etcd error for each error code of the node."""
 AUTH_ERRORS: Final = {
-    accounts.NO_USER: (Status.FAILED_PRECONDITION, "user name not found"),
+    accounts.NO_SUCH_USER: (Status.FAILED_PRECONDITION, "user name not found"),
     accounts.USER_EXISTS: (Status.FAILED_PRECONDITION, "user name already exists"),
-    accounts.NO_ROLE: (Status.FAILED_PRECONDITION, "role name not found"),
+    accounts.NO_SUCH_ROLE: (Status.FAILED_PRECONDITION, "role name not found"),
     accounts.ROLE_EXISTS: (Status.FAILED_PRECONDITION, "role name already exists"),
     accounts.ROLE_NOT_GRANTED: (Status.FAILED_PRECONDITION, "role is not granted to the user"),
     accounts.PERMISSION_NOT_GRANTED: (Status.FAILED_PRECONDITION, "permission is not granted to the role"),
@@ -134,7 +134,7 @@ def translate_error(reply: WireReply) -> EtcdError:
         status_and_text = LOGIN_ERRORS.get(details, status_and_text)
     elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
         status_and_text = Status.FAILED_PRECONDITION, message
-    elif code == errors.Rejected.code and details == ALARM:
+    elif code == errors.Rejected.code and details == ALARM_ACTIVE:
         status_and_text = Status.DATA_LOSS, "corrupt cluster"
     status, text = status_and_text or (Status.INVALID_ARGUMENT, str(message))
     return EtcdError(status, f"etcdserver: {text}", code, details)

@@ -53,11 +53,11 @@ MAX_LISTED_PATHS = 5
 """Maximum number of a user's paths or roles that a permission error lists."""
 
 FULL_ACCESS_USER = User(admin=True, read=("*",), write=("*",))
-ADMIN = UserCredential("", "", EffectivePermissions(admin=True))
+ADMIN_CREDENTIAL = UserCredential("", "", EffectivePermissions(admin=True))
 """The owner of an admin's access key, or any client if the cluster has no cluster key."""
 NO_ACCESS_USER = User()
-MEMBER = UserCredential("", "", EffectivePermissions())
-NO_SENDER = "~none"
+MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
+MISSING_CREDENTIALS_KEY = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
 _LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
 _UNAUTHENTICATED_MESSAGES = {
@@ -79,14 +79,14 @@ class Access(Service):
         self.operations = {"whoami": self._whoami}
         self._replica = replica
         self.has_keys = keys is not None
-        self._admins = frozenset[str]() if keys is None else keys.admin_keys
-        self._client_ports = () if keys is None else keys.client_port_keys
+        self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
+        self._client_port_keys = () if keys is None else keys.client_port_keys
         self._is_caught_up = is_caught_up
-        self._denials: list[str] = []
+        self._denial_messages: list[str] = []
         """Rejections to log in this event-loop iteration."""
-        self._unlogged_denials = 0
+        self._unlogged_denial_count = 0
         """Number of further rejections, which are only counted."""
-        self._log_limit = LogRateLimiter(log, "denied access for %d more requests")
+        self._log_rate_limiter = LogRateLimiter(log, "denied access for %d more requests")
         self.tokens = Tokens(replica.identity.cluster_id, keys)
         replica.authorize = self.check
 
@@ -98,21 +98,21 @@ class Access(Service):
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
         is_trusted = not self.has_keys or key == self._replica.identity.key
-        user, _ = unpack_caller(envelope) if is_trusted else (b"", b"")
-        if not user:
+        packed_caller, _ = unpack_caller(envelope) if is_trusted else (b"", b"")
+        if not packed_caller:
             return key
-        if user == SUPERUSER:
-            return next(iter(self._admins), key)
-        is_open, token, name = Credentials.unpack(user)
+        if packed_caller == SUPERUSER:
+            return next(iter(self._admin_keys), key)
+        allows_anonymous, token, certificate_name = Credentials.unpack(packed_caller)
         users = self._replica.machine.users
-        is_enabled = users.accounts.is_enabled
-        if is_open and not is_enabled:
+        is_auth_enabled = users.accounts.is_enabled
+        if allows_anonymous and not is_auth_enabled:
             return ANONYMOUS
-        if token and (is_enabled or not name):
+        if token and (is_auth_enabled or not certificate_name):
             return self.tokens.verify(token, users)
-        if name:
-            return key_of_user(name.decode(errors="replace"))
-        return NO_SENDER
+        if certificate_name:
+            return key_of_user(certificate_name.decode(errors="replace"))
+        return MISSING_CREDENTIALS_KEY
 
     def display_name(self, key: str) -> str:
         """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
@@ -127,7 +127,7 @@ class Access(Service):
             )
         return "admin" if key_owner.permissions.admin else "node"
 
-    def can_forward_host(self, key: str) -> bool:
+    def can_forward_client_host(self, key: str) -> bool:
         """Whether to trust the client host in an envelope. `key` is the result of `resolve_sender`.
 
         Users are not trusted, because they could attribute their load to another host.
@@ -137,9 +137,9 @@ class Access(Service):
 
     def find_key_owner(self, key: str) -> UserCredential | None:
         """Return the owner of a public key, or None if the key is unknown to this node."""
-        if key in self._admins or not (key or self.has_keys):
-            return ADMIN
-        return self._replica.machine.users.by_key.get(key) or (MEMBER if self._is_member(key) else None)
+        if key in self._admin_keys or not (key or self.has_keys):
+            return ADMIN_CREDENTIAL
+        return self._replica.machine.users.by_key.get(key) or (MEMBER_CREDENTIAL if self._is_member(key) else None)
 
     def _is_member(self, key: str) -> bool:
         configuration = self._replica.machine.configuration
@@ -149,7 +149,7 @@ class Access(Service):
 
     def is_trusted_key(self, key: str) -> bool:
         """Whether this is the key of an admin or of a member."""
-        return self.has_keys and (key in self._admins or self._is_member(key))
+        return self.has_keys and (key in self._admin_keys or self._is_member(key))
 
     def should_accept_key(self, key: str) -> bool:
         """Whether to accept a connection with this public key.
@@ -162,7 +162,7 @@ class Access(Service):
         """Return the owner of a public key. Raises Unauthenticated."""
         key_owner = self.find_key_owner(key)
         if key_owner is None:
-            details = NO_CREDENTIALS if key == NO_SENDER else unauthenticated_details(key)
+            details = NO_CREDENTIALS if key == MISSING_CREDENTIALS_KEY else unauthenticated_details(key)
             raise self._record_denial("unauthenticated", Unauthenticated(_UNAUTHENTICATED_MESSAGES[details], details))
         return key_owner
 
@@ -180,7 +180,7 @@ class Access(Service):
             "admin": key_owner.permissions.admin,
             "read": user.read,
             "write": user.write,
-            "client_port": self._client_ports,
+            "client_port": self._client_port_keys,
         }
         roles = key_owner.permissions.roles
         self._replica.respond(request, WhoamiResult({**identity, "roles": roles} if roles else identity))
@@ -195,20 +195,20 @@ class Access(Service):
     def check(self, request: ClientRequest) -> None:
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
         key_owner, fields = self.authenticate(request.key), request.fields
-        op, name = parse_operation(fields), fields[OP]
+        op, op_name = parse_operation(fields), fields[OP]
         missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
-            if name in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
+            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
                 self._check_lease_keys(op, request, key_owner)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
         session, serial = (request.key, fields[CLIENT_ID] or 0), fields[SERIAL]
-        if needs_serial(name) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
+        if needs_serial(op_name) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
             return
         raise self._record_denial(
             "permission_denied",
-            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), name, missing_permission)),
+            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)),
             key_owner,
         )
 
@@ -217,11 +217,11 @@ class Access(Service):
         if key_owner.permissions.admin:
             return
         machine = self._replica.machine
-        leases = LeaseAccess(
+        lease_access = LeaseAccess(
             machine.leases, machine.users, (request.key, 0), KEY_CHECK_FEATURE_LEVEL, machine.history.report_progress
         )
         try:
-            leases.check_request(op)
+            lease_access.check_request(op)
         except PermissionDenied as error:
             raise self._record_denial("permission_denied", error, key_owner) from None
 
@@ -231,34 +231,36 @@ class Access(Service):
         It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
         """
         is_anonymous_below_level_3 = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
-        if is_anonymous_below_level_3 or self.authenticate(request.key) is ADMIN:
+        if is_anonymous_below_level_3 or self.authenticate(request.key) is ADMIN_CREDENTIAL:
             return to_command(request.fields)
         return to_keyed_command(request.fields, request.key)
 
     # ---------------------------------------------------------------- rejections
 
-    def _record_denial(self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN) -> DanubeRaftError:
+    def _record_denial(
+        self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN_CREDENTIAL
+    ) -> DanubeRaftError:
         if not self._is_caught_up():
             return NoLeader(NOT_CAUGHT_UP)
         self._replica.counters[reason] += 1
-        if len(self._denials) < LINES_MAX:
+        if len(self._denial_messages) < LINES_MAX:
             # Escape the message, because a key may contain line breaks that would forge log lines.
             owner_suffix = f" (key owner {key_owner.key_owner})" if key_owner.key_owner else ""
-            self._denials.append(ascii(error.message)[1:-1] + owner_suffix)
+            self._denial_messages.append(ascii(error.message)[1:-1] + owner_suffix)
         else:
-            self._unlogged_denials += 1
+            self._unlogged_denial_count += 1
         self.wake()
         return error
 
     def tick(self, now: int) -> None:
         """Log the rejections of this iteration."""
-        for denial in self._denials:
-            if self._log_limit.should_log(now):
+        for denial in self._denial_messages:
+            if self._log_rate_limiter.should_log(now):
                 log.warning("access denied: %s", denial)
-        self._log_limit.add_suppressed(self._unlogged_denials, now)
-        self._denials.clear()
-        self._unlogged_denials = 0
-        self.wake(self._log_limit.due_at)
+        self._log_rate_limiter.add_suppressed(self._unlogged_denial_count, now)
+        self._denial_messages.clear()
+        self._unlogged_denial_count = 0
+        self.wake(self._log_rate_limiter.due_at)
 
 
 def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permission: RequiredPermission) -> str:

@@ -1,6 +1,6 @@
 """Administrative requests: node status, load statistics, membership, and long polls for leader changes.
 
-None of these requests reads the key space. `Announcement` also publishes this node's etcd URL to the cluster.
+None of these requests reads the key space. `EtcdUrlAnnouncer` also publishes this node's etcd URL to the cluster.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ from danube_raft.wire.status import (
     SupervisorDiagnostics,
 )
 
-DIAGNOSTICS = "diagnostics"
-USAGE_IDLE_MS = 30_000
-USAGE_WORK = 5_000
+DIAGNOSTICS_OP = "diagnostics"
+USAGE_IDLE_TIMEOUT_MS = 30_000
+USAGE_REPORT_WORK_UNITS = 5_000
 """Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
-QUERY_RETRY_MS = 300
-CHANGE_TIMEOUT_MS = 1_000
+MEMBER_QUERY_RETRY_MS = 300
+MEMBER_CHANGE_TIMEOUT_MS = 1_000
 """A membership change fails as Uncertain if the leader does not respond within this time."""
-ANNOUNCE_MS = 1_000
+ANNOUNCE_INTERVAL_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
 
 USER_STATUS_FIELDS: Final = (
@@ -98,43 +98,49 @@ class StatusService(Service):
         access: Access,
         host: Host,
     ) -> None:
-        self.operations = dict.fromkeys(("status", DIAGNOSTICS), self._queue_request)
+        self.operations = dict.fromkeys(("status", DIAGNOSTICS_OP), self._queue_request)
         self.supervisor_diagnostics: SupervisorDiagnostics = {}
         self._host = host
-        self._samples = Samples()
-        self._sampled_totals = (0, 0)
+        self._activity_samples = Samples()
+        self._totals_at_last_sample = (0, 0)
         """Request and error totals at the last sample."""
         self.messages = {StatusReply: self._on_status_reply}
         self._replica = replica
         self._pid = pid
-        self._kv_status = kv_status
+        self._get_kv_status = kv_status
         self._access = access
-        self._waiting: PendingRequests[int] = PendingRequests(
+        self._pending_requests: PendingRequests[int] = PendingRequests(
             Quota(replica.config, "{} status requests are already pending; retry shortly")
         )
-        self._next_id = 1
-        self._unsent_ids: set[int] = set()
-        """StatusRequest IDs to send in this iteration: `_next_id` for `status`, `_next_id + 1` for `diagnostics`."""
+        self._next_status_request_id = 1
+        self._unsent_request_ids: set[int] = set()
+        """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
 
     def _queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        status_id = self._next_id + (request.fields[OP] == DIAGNOSTICS)
-        self._waiting.add(status_id, request)
-        self._unsent_ids.add(status_id)
+        status_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
+        self._pending_requests.add(status_id, request)
+        self._unsent_request_ids.add(status_id)
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
         self._replica.send(
-            *[StatusRequest(status_id, status_id > self._next_id) for status_id in sorted(self._unsent_ids)]
+            *[
+                StatusRequest(status_id, status_id > self._next_status_request_id)
+                for status_id in sorted(self._unsent_request_ids)
+            ]
         )
-        self._unsent_ids.clear()
-        self._next_id += 2
+        self._unsent_request_ids.clear()
+        self._next_status_request_id += 2
 
     def record_sample(self, write_latencies: Histogram, now: int) -> None:
         """Record the activity since the last sample, if a new sample is due."""
-        if self._samples.is_due(now):
-            previous_requests, previous_errors = self._sampled_totals
-            requests, errors = self._sampled_totals = self._replica.requests, self._replica.replies.errors.total()
-            self._samples.add(
+        if self._activity_samples.is_due(now):
+            previous_requests, previous_errors = self._totals_at_last_sample
+            requests, errors = self._totals_at_last_sample = (
+                self._replica.requests,
+                self._replica.replies.errors.total(),
+            )
+            self._activity_samples.add(
                 now,
                 requests - previous_requests,
                 errors - previous_errors,
@@ -142,33 +148,35 @@ class StatusService(Service):
             )
 
     def _on_status_reply(self, message: StatusReply, now: int) -> None:
-        requests = [request for _, request in self._waiting.pop_matching(lambda status_id: status_id == message.id)]
-        if requests and requests[0].fields[OP] == DIAGNOSTICS:
+        requests = [
+            request for _, request in self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
+        ]
+        if requests and requests[0].fields[OP] == DIAGNOSTICS_OP:
             diagnostics: NodeDiagnostics = {
                 **cast("ConsensusDiagnostics", message.status),
                 **self.supervisor_diagnostics,
                 **self._host.facts(),
-                **self._count_users_keys(),
-                "requests": self._samples.report(now),
+                **self._count_keys_under_users_prefix(),
+                "requests": self._activity_samples.report(now),
             }
             for request in requests:
                 self._replica.respond(request, DiagnosticsResult(diagnostics))
         else:
             self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
 
-    def _count_users_keys(self) -> NodeDiagnostics:
+    def _count_keys_under_users_prefix(self) -> NodeDiagnostics:
         """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
         machine = self._replica.machine
         if machine.feature_level == 1:
             return {}
-        copies = len(find_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
+        user_copy_count = len(find_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
         return {
-            "user_copies": copies,
-            "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - copies,
+            "user_copies": user_copy_count,
+            "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - user_copy_count,
         }
 
     def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
-        kv_status, identity = self._kv_status(now), self._replica.identity
+        kv_status, identity = self._get_kv_status(now), self._replica.identity
         result: NodeStatus = {
             "node_id": identity.node_id,
             "cluster_id": identity.cluster_id,
@@ -187,24 +195,26 @@ class StatusService(Service):
 
 
 class UsageService(Service):
-    """Serves `usage`. Counting starts with the first request and stops `USAGE_IDLE_MS` after the last."""
+    """Serves `usage`. Counting starts with the first request and stops `USAGE_IDLE_TIMEOUT_MS` after the last."""
 
-    def __init__(self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host) -> None:
-        self.operations = {"usage": lambda request, now: queue.serve(request, self._serve_usage, now)}
+    def __init__(
+        self, replica: Replica, read_queue: ReadQueue, access: Access, watch_service: WatchService, host: Host
+    ) -> None:
+        self.operations = {"usage": lambda request, now: read_queue.serve(request, self._serve_usage, now)}
         self._replica = replica
-        self._queue = queue
-        self._watches = watches
-        self._new_usage = partial(
-            Usage, host.peer_address, access.display_name, access.can_forward_host, watches.find_origin
+        self._read_queue = read_queue
+        self._watch_service = watch_service
+        self._create_usage_collector = partial(
+            Usage, host.peer_address, access.display_name, access.can_forward_client_host, watch_service.find_origin
         )
         self._collect_until = 0
 
     def _serve_usage(self, request: ClientRequest, now: int) -> None:
         replies = self._replica.replies
-        usage = replies.usage = replies.usage or self._new_usage(now)
-        self._collect_until = now + USAGE_IDLE_MS
-        watches = [watch_request.origin for watch_request in self._watches.requests()]
-        self._queue.spend(len(watches) + USAGE_WORK, 0)
+        usage = replies.usage = replies.usage or self._create_usage_collector(now)
+        self._collect_until = now + USAGE_IDLE_TIMEOUT_MS
+        watches = [watch_request.origin for watch_request in self._watch_service.requests()]
+        self._read_queue.spend_budget(len(watches) + USAGE_REPORT_WORK_UNITS, 0)
         self._replica.respond(request, UsageResult(usage.report(watches, now)))
 
     def finish_iteration(self, now: int) -> None:
@@ -229,26 +239,26 @@ class MemberService(Service):
         self.operations = dict.fromkeys(("members", "member_history", "change_members"), self._queue_request)
         self.messages = {LeaderResult: self._on_leader_result}
         self._replica = replica
-        self._waiting: PendingRequests[LeaderRequest] = PendingRequests(
+        self._pending_requests: PendingRequests[LeaderRequest] = PendingRequests(
             Quota(replica.config, "{} membership requests are already pending; retry shortly")
         )
         self._request_ids = itertools.count(1)
-        self._unsent: dict[WireArray, LeaderRequest] = {}
+        self._unsent_leader_requests: dict[WireArray, LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""
         self._retry_at = 0
 
     def _queue_request(self, request: ClientRequest, now: int) -> None:
         query = (request.fields[OP], *request.fields[ARGS:])
-        leader_request = self._unsent.get(query) or LeaderRequest(next(self._request_ids), query)
+        leader_request = self._unsent_leader_requests.get(query) or LeaderRequest(next(self._request_ids), query)
         if request.fields[OP] == "change_members":
-            request = request._replace(deadline=min(request.deadline, now + CHANGE_TIMEOUT_MS))
+            request = request._replace(deadline=min(request.deadline, now + MEMBER_CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
-        self._waiting.add(leader_request, request)
-        self._unsent[query] = leader_request
+        self._pending_requests.add(leader_request, request)
+        self._unsent_leader_requests[query] = leader_request
         self.wake()
 
     def _on_leader_result(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
-        for _, request in self._waiting.pop_matching(lambda leader_request: leader_request.id == message.id):
+        for _, request in self._pending_requests.pop_matching(lambda leader_request: leader_request.id == message.id):
             code, result = message.response
             if code:
                 self._replica.reject(request, from_wire(code, result))
@@ -264,22 +274,22 @@ class MemberService(Service):
         return result._replace(members=members)
 
     def tick(self, now: int) -> None:
-        for _, request in self._waiting.pop_overdue(now):
+        for _, request in self._pending_requests.pop_overdue(now):
             error = Uncertain if request.fields[OP] == "change_members" else Timeout
             self._replica.reject(request, error("timed out waiting for the leader to respond; retry the request"))
-        if not len(self._waiting):
-            self._unsent.clear()
+        if not len(self._pending_requests):
+            self._unsent_leader_requests.clear()
             return
-        to_send = list(self._unsent.values())
+        to_send = list(self._unsent_leader_requests.values())
         if now >= self._retry_at:
-            for retry in self._waiting.keys():  # noqa: SIM118 -- not a dict
-                name, *_ = retry.request
-                if name != "change_members" and retry not in to_send:
-                    to_send.append(retry)
-            self._retry_at = now + QUERY_RETRY_MS
+            for pending_request in self._pending_requests.keys():  # noqa: SIM118 -- not a dict
+                op_name, *_ = pending_request.request
+                if op_name != "change_members" and pending_request not in to_send:
+                    to_send.append(pending_request)
+            self._retry_at = now + MEMBER_QUERY_RETRY_MS
         self._replica.send(*to_send)
-        self._unsent.clear()
-        self.wake(min(self._retry_at, self._waiting.deadline))
+        self._unsent_leader_requests.clear()
+        self.wake(min(self._retry_at, self._pending_requests.deadline))
 
 
 class LeadershipService(Service):
@@ -290,9 +300,9 @@ class LeadershipService(Service):
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = route(LeadershipPollOp, self._poll)
+        self.operations = route(LeadershipPollOp, self._serve_poll)
         self._replica = replica
-        self._waiting: PendingRequests[tuple[int, int]] = PendingRequests(
+        self._pending_polls: PendingRequests[tuple[int, int]] = PendingRequests(
             Quota(replica.config, "{} leadership polls are already pending; retry shortly")
         )
 
@@ -300,58 +310,58 @@ class LeadershipService(Service):
     def _term_and_leader(self) -> tuple[int, int]:
         return self._replica.role.term, self._replica.role.leader_id
 
-    def _poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
+    def _serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
         if (op.known_term, op.known_leader) != self._term_and_leader or request.deadline <= now:
             self._respond(request)
             return
-        self._waiting.add(self._term_and_leader, request)
+        self._pending_polls.add(self._term_and_leader, request)
         self.wake(request.deadline)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         term_and_leader = self._term_and_leader
-        for _, request in self._waiting.pop_matching(lambda last_seen: last_seen != term_and_leader):
+        for _, request in self._pending_polls.pop_matching(lambda last_seen: last_seen != term_and_leader):
             self._respond(request)
 
     def tick(self, now: int) -> None:
-        for _, request in self._waiting.pop_overdue(now):
+        for _, request in self._pending_polls.pop_overdue(now):
             self._respond(request)
-        self.wake(self._waiting.deadline)
+        self.wake(self._pending_polls.deadline)
 
     def _respond(self, request: ClientRequest) -> None:
         role = self._replica.role
         self._replica.respond(request, LeadershipPollResult(leader_id=role.leader_id, term=role.term, role=role.role))
 
 
-class Announcement(Service):
+class EtcdUrlAnnouncer(Service):
     """Publishes this node's etcd client URL, so that any node can list the URLs of all members.
 
     It also announces whether this node is exposed, which prevents enabling authentication. Both values are part of the
     replicated state. The node proposes them whenever the state differs from its configuration.
     """
 
-    def __init__(self, replica: Replica, writes: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
-        self._writes = writes
-        self._url = replica.config.etcd_url
+        self._write_service = write_service
+        self._etcd_url = replica.config.etcd_url
 
     def role_changed(self, now: int) -> None:
-        self.wake(now + ANNOUNCE_MS)
+        self.wake(now + ANNOUNCE_INTERVAL_MS)
 
     def state_replaced(self, now: int) -> None:
-        self.wake(now + ANNOUNCE_MS)
+        self.wake(now + ANNOUNCE_INTERVAL_MS)
 
     def tick(self, now: int) -> None:
         """Propose an announcement if the state differs from the configuration."""
         machine, role = self._replica.machine, self._replica.role
         node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed
-        has_url = machine.etcd_urls.get(node_id, "") == self._url
-        if has_url and (node_id in machine.users.accounts.exposed_members) == is_exposed:
+        is_url_announced = machine.etcd_urls.get(node_id, "") == self._etcd_url
+        if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_exposed:
             self.wake(NEVER)
             return
         if role.is_member and role.leader_id:
             if machine.feature_level > 2:
-                self._writes.propose_command(build_command(AnnounceOp(self._url, is_exposed), min_count=2))
-            elif machine.feature_level == 2 and not has_url:
-                self._writes.propose(AnnounceOp(self._url))
-        self.wake(now + ANNOUNCE_MS)
+                self._write_service.propose_command(build_command(AnnounceOp(self._etcd_url, is_exposed), min_count=2))
+            elif machine.feature_level == 2 and not is_url_announced:
+                self._write_service.propose(AnnounceOp(self._etcd_url))
+        self.wake(now + ANNOUNCE_INTERVAL_MS)

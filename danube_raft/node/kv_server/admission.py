@@ -34,7 +34,7 @@ from danube_raft.kv.accounts import MEMBER_EXPOSED
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort
-from danube_raft.node.kv_server.reads import READ_RETRY_MS
+from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP
@@ -47,13 +47,13 @@ from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
-UNCONFIRMED_RETRY_MS = 20
+UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
 SHUTDOWN_WAIT_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
 ENOUGH_SPACE = DiskSpaceStatus(low=False)
-UNKNOWN = -1
-FIRST_ROUND_ID = 1 << 40
+UNKNOWN_INDEX = -1
+FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -70,20 +70,20 @@ class Admission(Service):
         }
         self.caught_up = False
         self._replica = replica
-        self._catch_up_index = UNKNOWN
+        self._catch_up_index = UNKNOWN_INDEX
         """Reads are served once everything up to this index is applied."""
-        self._read_index_at = NEVER
-        self._next_round_id = FIRST_ROUND_ID
-        self._initial_commit_index = UNKNOWN
+        self._send_read_index_at = NEVER
+        self._next_read_index_id = FIRST_READ_INDEX_ID
+        self._initial_commit_index = UNKNOWN_INDEX
         """Stale reads are served once everything that was known to be committed at the start is applied."""
         self._open_port_at = NEVER
-        self._space = ENOUGH_SPACE
+        self._disk_space_status = ENOUGH_SPACE
         self._shutdown_deadline = NEVER
-        self._transfer_reply: TransferLeadershipReply | None = None
+        self._leadership_transfer_reply: TransferLeadershipReply | None = None
 
     def start(self, now: int) -> None:
         self._open_port_at = now + self._replica.config.election_max_ms
-        self.listen()
+        self.listen_for_entries()
         self.wake(self._open_port_at)
 
     def check(self, request: ClientRequest) -> None:
@@ -106,17 +106,17 @@ class Admission(Service):
                 raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}")
             feature_level = self._replica.machine.feature_level
             if feature_level < 3 or feature_level < declaration.feature_level:
-                self._check_level(request)
+                self._check_feature_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
                 raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_EXPOSED)
         if self.caught_up or kind not in (READ, WATCH, WRITE):
             return
-        can_serve_stale = UNKNOWN < self._initial_commit_index <= self._replica.machine.applied_index
+        can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
         if not (can_serve_stale and kind == READ and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP)
 
-    def _check_level(self, request: ClientRequest) -> None:
+    def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
         machine = self._replica.machine
         if machine.feature_level == 1:
@@ -133,58 +133,60 @@ class Admission(Service):
 
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
-        if self._space == ENOUGH_SPACE or OPERATIONS[request.fields[OP]].kind != WRITE:
+        if self._disk_space_status == ENOUGH_SPACE or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
-        if self._space.read_only_index >= 0:
+        if self._disk_space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
-        if self._space.low and needs_space(machine.history, machine.leases, parse_operation(request.fields)):
+        if self._disk_space_status.low and needs_space(
+            machine.history, machine.leases, parse_operation(request.fields)
+        ):
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
 
     # ---------------------------------------------------------------- catching up
 
     def role_changed(self, now: int) -> None:
         """Request a read index once there is a leader to confirm it."""
-        if self._initial_commit_index == UNKNOWN:
+        if self._initial_commit_index == UNKNOWN_INDEX:
             self._initial_commit_index = self._replica.role.commit_index
-        if self._catch_up_index == UNKNOWN:
-            self._read_index_at = now if self._replica.role.leader_id else NEVER
+        if self._catch_up_index == UNKNOWN_INDEX:
+            self._send_read_index_at = now if self._replica.role.leader_id else NEVER
             self.wake()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
-        if reply.id < FIRST_ROUND_ID or self._catch_up_index != UNKNOWN:
+        if reply.id < FIRST_READ_INDEX_ID or self._catch_up_index != UNKNOWN_INDEX:
             return
-        if reply.index != UNKNOWN:
-            self._catch_up_index, self._read_index_at = reply.index, NEVER
-        elif self._read_index_at != NEVER:
-            self._read_index_at = now + UNCONFIRMED_RETRY_MS
+        if reply.index != UNKNOWN_INDEX:
+            self._catch_up_index, self._send_read_index_at = reply.index, NEVER
+        elif self._send_read_index_at != NEVER:
+            self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
 
     def _on_space_changed(self, space: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._space = space
+        self._disk_space_status = space
         if space.read_only_index >= 0:
             # This node never stores anything after that index.
-            self._catch_up_index, self._read_index_at = space.read_only_index, NEVER
+            self._catch_up_index, self._send_read_index_at = space.read_only_index, NEVER
             self.wake()
 
     def tick(self, now: int) -> None:
         if self.caught_up:
             return
-        if now >= self._read_index_at:
-            self._read_index_at = now + READ_RETRY_MS
-            self._replica.send(ReadIndex(self._next_round_id))
-            self._next_round_id += 1
-        if UNKNOWN < self._catch_up_index <= self._replica.machine.applied_index:
+        if now >= self._send_read_index_at:
+            self._send_read_index_at = now + READ_INDEX_RETRY_MS
+            self._replica.send(ReadIndex(self._next_read_index_id))
+            self._next_read_index_id += 1
+        if UNKNOWN_INDEX < self._catch_up_index <= self._replica.machine.applied_index:
             self.caught_up = True
-            self.listen(False)
+            self.listen_for_entries(False)
         if self.caught_up or now >= self._open_port_at:
             if self._open_port_at != NEVER:
                 self._replica.outbox.append((CLIENTS, OpenPort()))
             self._open_port_at = NEVER
-        self.wake(min(self._read_index_at, self._open_port_at))
+        self.wake(min(self._send_read_index_at, self._open_port_at))
 
     def advance_shutdown(self, waiting_writes: int, now: int) -> bool:
         """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
@@ -194,15 +196,15 @@ class Admission(Service):
         if now >= self._shutdown_deadline:
             return True
         self.wake(self._shutdown_deadline)
-        if self._transfer_reply is None or waiting_writes:
+        if self._leadership_transfer_reply is None or waiting_writes:
             return False
-        return not self._transfer_reply.started or self._replica.role.leader_id not in (
+        return not self._leadership_transfer_reply.started or self._replica.role.leader_id not in (
             0,
             self._replica.identity.node_id,
         )
 
     def _on_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
-        self._transfer_reply = reply
+        self._leadership_transfer_reply = reply
 
 
 class AuthGuard:
@@ -211,24 +213,24 @@ class AuthGuard:
     Both wait until the node has caught up, because a later entry of the log may disable authentication again.
     """
 
-    def __init__(self, replica: Replica, admission: Admission, marker: AuthMarker) -> None:
+    def __init__(self, replica: Replica, admission: Admission, auth_marker: AuthMarker) -> None:
         self._replica = replica
         self._admission = admission
-        self._marker = marker
-        self._is_marked = marker.read()
-        self._is_exposed = replica.config.is_exposed
+        self._auth_marker = auth_marker
+        self._is_auth_marked_on_disk = auth_marker.read()
+        self._is_node_exposed = replica.config.is_exposed
 
     def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
-        is_enabled = self._replica.machine.users.accounts.is_enabled
-        if is_enabled != self._is_marked and self._admission.caught_up:
-            self._is_marked = is_enabled
+        is_auth_enabled = self._replica.machine.users.accounts.is_enabled
+        if is_auth_enabled != self._is_auth_marked_on_disk and self._admission.caught_up:
+            self._is_auth_marked_on_disk = is_auth_enabled
             try:
-                self._marker.write(is_enabled)
+                self._auth_marker.write(is_auth_enabled)
             except DiskFailed as error:
                 log.warning("cannot record whether authentication is enabled: %s", error.message)
-        if not (is_enabled and self._is_exposed):
+        if not (is_auth_enabled and self._is_node_exposed):
             return True
         if self._admission.caught_up:
-            raise self._marker.exposure_error()
+            raise self._auth_marker.exposure_error()
         return False

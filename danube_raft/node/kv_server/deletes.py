@@ -29,7 +29,7 @@ from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import RESULT_STATUS, Result, error_message
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Pacer, PendingRequests, Quota, Replica, Service
+from danube_raft.node.kv_server.service import PendingRequests, ProposalPacer, Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
@@ -41,31 +41,31 @@ from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
 from danube_raft.wire.limits import SESSION_SERIALS
 from danube_raft.wire.transactions import TxnOp
 
-DELETE_PREFIX = "delete_prefix"
-SMALL_DELETE_KEYS = 10
+DELETE_PREFIX_OP = "delete_prefix"
+MAX_UNQUEUED_DELETE_KEYS = 10
 """A request that deletes at most this many keys bypasses the queue."""
-CHUNK_DIVISOR = 10
-"""A chunk has at most `delete_max_keys / CHUNK_DIVISOR` keys. Smaller requests are batched up to the same size."""
+CHUNK_SIZE_DIVISOR = 10
+"""A chunk has at most `delete_max_keys / CHUNK_SIZE_DIVISOR` keys. Smaller requests are batched up to the same size."""
 HISTORY_OVERFLOW_FACTOR = 2
 """Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
-COMPACTION_CHECK_MS = 20
+COMPACTION_CHECK_INTERVAL_MS = 20
 """Interval between checks for that compaction."""
 
 
 class DeleteChunks:
     """Tracks the chunks of one `delete_prefix` that this node has applied."""
 
-    def __init__(self, command: Command, fallback_id: bytes) -> None:
+    def __init__(self, command: Command, fallback_request_id: bytes) -> None:
         """`command` is the request's command.
 
-        `fallback_id` identifies a request that has no serial. Such a request is never retried on another node.
+        `fallback_request_id` identifies a request that has no serial. Such a request is never retried on another node.
         """
         self.command = command
         sender, serial = command[SESSION], command[SERIAL]
-        key, client_id = sender if isinstance(sender, tuple) else ("", sender)
-        request_name = b"%d %d" % (client_id, serial) if serial else fallback_id
-        session_id = 1 + int.from_bytes(blake2b(request_name, digest_size=6).digest())
-        self.owner: SessionId = (key, session_id) if key else session_id
+        access_key, client_id = sender if isinstance(sender, tuple) else ("", sender)
+        unique_request_id = b"%d %d" % (client_id, serial) if serial else fallback_request_id
+        session_id = 1 + int.from_bytes(blake2b(unique_request_id, digest_size=6).digest())
+        self.owner: SessionId = (access_key, session_id) if access_key else session_id
         """Owner of the chunks' session. It includes the sender's access key, so its permissions apply to each chunk."""
         self.next_serial = 1
         """Serial of the first chunk that is not applied yet."""
@@ -73,17 +73,17 @@ class DeleteChunks:
         """Serial of the last chunk that this node proposed."""
         self.deleted_keys = 0
         """Number of keys that the applied chunks deleted."""
-        self.is_rejected = False
+        self.is_last_chunk_rejected = False
         """Whether the last applied chunk was rejected."""
 
-    def update(self, machine: Machine) -> None:
+    def count_applied_chunks(self, machine: Machine) -> None:
         """Count the chunks that were applied since the last call, whichever node proposed them."""
         while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
             self.next_serial += 1
             self.deleted_keys += _count_deleted_keys(result)
-            self.is_rejected = result[RESULT_STATUS] != STATUS_OK
+            self.is_last_chunk_rejected = result[RESULT_STATUS] != STATUS_OK
 
-    def add_to_result(self, result: WireArray) -> WireArray:
+    def add_count_to_result(self, result: WireArray) -> WireArray:
         """Add the chunks' count to the request's result.
 
         A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
@@ -114,7 +114,7 @@ class LargeDelete:
         self.key_count = key_count
         self.chunks = chunks
         """None if the request is proposed as a single command."""
-        self.is_final_proposed = False
+        self.is_final_command_proposed = False
         """Whether the request itself has been proposed, after its chunks."""
         self.is_finished = False
 
@@ -122,41 +122,41 @@ class LargeDelete:
 class DeleteService(Service):
     """Queues requests that may delete many keys, and proposes them in order."""
 
-    def __init__(self, replica: Replica, writes: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
-        self._writes = writes
+        self._write_service = write_service
         self._write_handlers = {
-            DELETE_PREFIX: writes.write,
-            "lease_revoke": writes.write,
-            "txn": writes.write_with_reads,
+            DELETE_PREFIX_OP: write_service.write,
+            "lease_revoke": write_service.write,
+            "txn": write_service.write_with_reads,
         }
         self.operations = dict.fromkeys(self._write_handlers, self._route_request)
-        self._max_keys = replica.config.delete_max_keys
-        self._chunk_keys = max(1, self._max_keys // CHUNK_DIVISOR)
-        self._waiting: PendingRequests[LargeDelete] = PendingRequests(
+        self._max_unchunked_keys = replica.config.delete_max_keys
+        self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
+        self._pending_deletes: PendingRequests[LargeDelete] = PendingRequests(
             Quota(replica.config, "{} large deletes are already pending; retry shortly")
         )
-        self._queue: deque[LargeDelete] = deque()
-        """The requests of `_waiting` in processing order. May also contain completed requests."""
+        self._delete_queue: deque[LargeDelete] = deque()
+        """The requests of `_pending_deletes` in processing order. May also contain completed requests."""
         self._request_count = 0
-        self._pacer = Pacer()
+        self._proposal_pacer = ProposalPacer()
 
     # ---------------------------------------------------------------- requests
 
     def _route_request(self, request: ClientRequest, now: int) -> None:
         key_count, chunks = self._count_affected_keys(request), None
-        if request.fields[OP] == DELETE_PREFIX:
+        if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._track_chunks(request)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
             request = request._replace(on_success=partial(self._respond_unchunked, chunks))
-            if key_count <= self._max_keys and not chunks.deleted_keys:
+            if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
-        if key_count <= SMALL_DELETE_KEYS and chunks is None:
+        if key_count <= MAX_UNQUEUED_DELETE_KEYS and chunks is None:
             self._write_handlers[request.fields[OP]](request, now)
             return
         delete = LargeDelete(request, key_count, chunks)
-        self._waiting.add(delete, request)
-        self._queue.append(delete)
+        self._pending_deletes.add(delete, request)
+        self._delete_queue.append(delete)
         self.wake()
 
     def _count_affected_keys(self, request: ClientRequest) -> int:
@@ -173,54 +173,56 @@ class DeleteService(Service):
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
         identity = self._replica.identity
         self._request_count += 1
-        fallback_id = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._request_count)
-        chunks = DeleteChunks(self._writes.build_command(request), fallback_id)
-        chunks.update(self._replica.machine)
+        fallback_request_id = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._request_count)
+        chunks = DeleteChunks(self._write_service.build_command(request), fallback_request_id)
+        chunks.count_applied_chunks(self._replica.machine)
         return chunks
 
     def fail_queued(self) -> None:
         """Fail all queued requests on shutdown, so that their clients continue on another node."""
-        for delete, _ in self._waiting.pop_matching(lambda _: True):
+        for delete, _ in self._pending_deletes.pop_matching(lambda _: True):
             self._fail(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
 
     # ---------------------------------------------------------------- scheduling
 
     def tick(self, now: int) -> None:
         """Expire overdue requests, and propose the next delete once the previous one is applied."""
-        for delete, _ in self._waiting.pop_overdue(now):
+        for delete, _ in self._pending_deletes.pop_overdue(now):
             self._fail(
                 delete,
                 "the deadline passed",
                 Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
             )
-        self._pacer.update(now)
-        while self._queue and now >= self._pacer.ready_at:
-            delete = self._queue.popleft()
+        self._proposal_pacer.update(now)
+        while self._delete_queue and now >= self._proposal_pacer.ready_at:
+            delete = self._delete_queue.popleft()
             if delete.is_finished:
                 continue
             if delete.chunks is None:
                 self._propose_unchunked(delete, now)
             else:
                 self._advance_chunked(delete, delete.chunks, now)
-        self.wake(self._waiting.deadline)
-        if self._queue:
-            self.wake(self._pacer.ready_at)
+        self.wake(self._pending_deletes.deadline)
+        if self._delete_queue:
+            self.wake(self._proposal_pacer.ready_at)
 
     def _propose_unchunked(self, delete: LargeDelete, now: int) -> None:
         """Propose a request together with the following requests that fit into the same entry."""
-        group, key_count = [delete], delete.key_count
+        batched_deletes, key_count = [delete], delete.key_count
         while (
-            self._queue and self._queue[0].chunks is None and key_count + self._queue[0].key_count <= self._chunk_keys
+            self._delete_queue
+            and self._delete_queue[0].chunks is None
+            and key_count + self._delete_queue[0].key_count <= self._max_keys_per_chunk
         ):
-            group.append(self._queue.popleft())
-            key_count += group[-1].key_count
-        for queued in group:
-            if not queued.is_finished:
-                self._remove_pending(queued)
+            batched_deletes.append(self._delete_queue.popleft())
+            key_count += batched_deletes[-1].key_count
+        for queued_delete in batched_deletes:
+            if not queued_delete.is_finished:
+                self._remove_pending(queued_delete)
                 try:
-                    self._write_handlers[queued.request.fields[OP]](queued.request, now)
+                    self._write_handlers[queued_delete.request.fields[OP]](queued_delete.request, now)
                 except DanubeRaftError as error:
-                    self._replica.reject(queued.request, error)
+                    self._replica.reject(queued_delete.request, error)
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose(build_command(ExpireOp(leases=())), now)
 
@@ -228,53 +230,59 @@ class DeleteService(Service):
         """Perform the next step of a chunked delete."""
         machine, prefix = self._replica.machine, delete.request.parse(DeletePrefixOp).prefix
         sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
-        chunks.update(machine)
+        chunks.count_applied_chunks(machine)
         result = machine.sessions.cached_result(sender, serial) if serial else None
         is_applied = bool(serial) and machine.sessions.has_seen(sender, serial)
         remaining_keys = 0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
         if result is not None or (not serial and not remaining_keys):
             self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
-        elif delete.is_final_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
+        elif delete.is_final_command_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
             # A snapshot replaced the state, or the client's session has discarded the result.
             self._remove_pending(delete)
             self._fail(delete, "this node lost track of its progress")
         elif chunks.next_serial <= chunks.proposed_serial:
             # The chunks' session could not be created because the session limit is reached.
             delete.chunks = None
-            self._queue.appendleft(delete)
+            self._delete_queue.appendleft(delete)
         elif (
-            remaining_keys > (self._chunk_keys if serial else 0)
-            and not chunks.is_rejected
+            remaining_keys > (self._max_keys_per_chunk if serial else 0)
+            and not chunks.is_last_chunk_rejected
             and chunks.next_serial < SESSION_SERIALS
         ):
             self._propose_chunk(delete, chunks, now)
         else:
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
-            delete.is_final_proposed = True
-            self._queue.appendleft(delete)
+            delete.is_final_command_proposed = True
+            self._delete_queue.appendleft(delete)
             self._propose(chunks.command, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
-        is_overflowing = len(history.events) > HISTORY_OVERFLOW_FACTOR * config.history_max_events
-        if is_overflowing and history.next_compaction(config.history_max_events, config.history_max_bytes) is not None:
-            self._queue.appendleft(delete)
-            self._pacer.ready_at = now + COMPACTION_CHECK_MS
+        is_history_overflowing = len(history.events) > HISTORY_OVERFLOW_FACTOR * config.history_max_events
+        if (
+            is_history_overflowing
+            and history.next_compaction(config.history_max_events, config.history_max_bytes) is not None
+        ):
+            self._delete_queue.appendleft(delete)
+            self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
             return
-        self._queue.append(delete)
+        self._delete_queue.append(delete)
         condition, steps = next_delete_chunk(
-            history, self._replica.machine.reserved, delete.request.parse(DeletePrefixOp).prefix, self._chunk_keys
+            history,
+            self._replica.machine.reserved,
+            delete.request.parse(DeletePrefixOp).prefix,
+            self._max_keys_per_chunk,
         )
         chunks.proposed_serial = chunks.next_serial
         txn = TxnOp(compare=(condition,), then=steps)
         self._propose(build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1), now)
 
     def _propose(self, command: Command, now: int) -> None:
-        self._writes.propose_command(command, self._on_applied)
-        self._pacer.record_proposal(now)
+        self._write_service.propose_command(command, self._on_applied)
+        self._proposal_pacer.record_proposal(now)
 
     def _on_applied(self) -> None:
-        self._pacer.record_applied()
+        self._proposal_pacer.record_applied()
         self.wake()
 
     # ---------------------------------------------------------------- responses
@@ -283,8 +291,8 @@ class DeleteService(Service):
         self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: WireArray
     ) -> None:
         """Respond to a request that was proposed as a single command."""
-        chunks.update(self._replica.machine)
-        fields = chunks.add_to_result(result)
+        chunks.count_applied_chunks(self._replica.machine)
+        fields = chunks.add_count_to_result(result)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
     def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
@@ -292,7 +300,7 @@ class DeleteService(Service):
         self._remove_pending(delete)
         status, revision, fields = result
         if status == STATUS_OK:
-            fields = chunks.add_to_result(fields)
+            fields = chunks.add_count_to_result(fields)
         elif chunks.deleted_keys:
             self._fail(delete, "the user's permissions changed")
             return
@@ -317,4 +325,4 @@ class DeleteService(Service):
     def _remove_pending(self, delete: LargeDelete) -> None:
         """Remove the request from the pending set."""
         delete.is_finished = True
-        self._waiting.pop_matching(lambda pending: pending is delete)
+        self._pending_deletes.pop_matching(lambda pending: pending is delete)

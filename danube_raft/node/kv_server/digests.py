@@ -49,7 +49,7 @@ from danube_raft.wire.cluster_operations import (
 from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.status import KvStatus
 
-DIGEST_CHILD = b"dr-digest"
+DIGEST_PROCESS_NAME = b"dr-digest"
 
 NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
 
@@ -80,42 +80,42 @@ class DigestService(Service):
         self,
         replica: Replica,
         admission: Admission,
-        writes: WriteService,
-        snapshots: SnapshotDir,
+        write_service: WriteService,
+        snapshot_dir: SnapshotDir,
         start_job: StartJob,
         level_raiser: LevelRaiser,
-        confirmation: LevelConfirmation,
+        level_confirmation: LevelConfirmation,
     ) -> None:
         self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_reports)}
         self._replica = replica
         self._admission = admission
-        self._writes = writes
+        self._write_service = write_service
         self._level_raiser = level_raiser
-        self._confirmation = confirmation
-        self._snapshots = snapshots
-        self._worker = JobRunner(start_job, replica.config.snapshot_max_ms)
+        self._level_confirmation = level_confirmation
+        self._snapshot_dir = snapshot_dir
+        self._hash_job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
         self._hashed_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
-        self._comparable_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
+        self._comparable_digest_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
         """Indexes of the digests that were requested while this process was serving."""
         self._last_request_at = 0
         """Time at which this node last proposed or applied a digest request."""
         self._last_comparison = _Comparison(0, NO_VERDICT)
-        self._difference = ""
+        self._mismatch_description = ""
         self._computed_count = self._failed_count = 0
-        self._has_requested = False
+        self._has_requested_digest = False
 
     def start(self, now: int) -> None:
         """Start the digest interval, and reschedule after the first entry, which lists the members of a new cluster."""
-        self.listen()
+        self.listen_for_entries()
         self._last_request_at = now
-        self._replica.machine.digests.on_change = self.listen
+        self._replica.machine.digests.on_change = self.listen_for_entries
 
     def state_replaced(self, now: int) -> None:
         """Discard the digests of the old state, which do not apply to the new state."""
-        self._replica.machine.digests.on_change = self.listen
-        self._comparable_indexes.clear()
-        self._worker.abandon(now)
+        self._replica.machine.digests.on_change = self.listen_for_entries
+        self._comparable_digest_indexes.clear()
+        self._hash_job_runner.abandon(now)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
@@ -124,19 +124,19 @@ class DigestService(Service):
 
     def entry_applied(self, entry: Entry, now: int) -> None:
         machine, index = self._replica.machine, entry.index
-        self.listen(False)
+        self.listen_for_entries(False)
         self.wake()
         if machine.digests.requested_index != index:
             return
         self._last_request_at = now
         if not self._admission.caught_up:
             # A new cluster's readiness waits for this digest, so request another immediately.
-            self._has_requested = False
+            self._has_requested_digest = False
             return
         if self._last_comparison.verdict.is_majority_possible:
             self._compare_reports(self._last_comparison.entry_index, wait_for_reports=False)
-        self._comparable_indexes.append(index)
-        if self._worker.is_busy:
+        self._comparable_digest_indexes.append(index)
+        if self._hash_job_runner.is_busy:
             log.info(
                 "skipped the digest at index %d: the digest at index %d is still in progress",
                 index,
@@ -144,20 +144,22 @@ class DigestService(Service):
             )
             return
         self._hashed_index = index
-        self._worker.start(DIGEST_CHILD, partial(hash_state, machine), partial(self._on_hash_done, index), now)
-        self._worker.send_input(b"begin")
+        self._hash_job_runner.start(
+            DIGEST_PROCESS_NAME, partial(hash_state, machine), partial(self._on_hash_done, index), now
+        )
+        self._hash_job_runner.send_input(b"begin")
 
     def tick(self, now: int) -> None:
         """Poll the hashing job, compare new reports, and request the next digest if it is due."""
-        self._worker.tick(now)
+        self._hash_job_runner.tick(now)
         for index in self._replica.machine.digests.pop_updated_indexes():
             self._compare_reports(index)
             self._level_raiser.record_reports(index)
-            self._confirmation.record_reports(index)
+            self._level_confirmation.record_reports(index)
         if now >= self._next_request_at:
-            self._last_request_at, self._has_requested = now, True
-            self._writes.propose(DigestOp())
-        self.wake(min(self._worker.poll_at, self._next_request_at))
+            self._last_request_at, self._has_requested_digest = now, True
+            self._write_service.propose(DigestOp())
+        self.wake(min(self._hash_job_runner.poll_at, self._next_request_at))
 
     def _on_hash_done(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
         if outcome is ABANDONED:
@@ -175,35 +177,36 @@ class DigestService(Service):
                 MAX_RETAINED_DIGESTS - 1,
             )
             return
-        if self._confirmation.can_report_digest():
-            self._writes.propose(
+        if self._level_confirmation.can_report_digest():
+            self._write_service.propose(
                 DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)
             )
 
     def _compare_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
         machine, node_id = self._replica.machine, self._replica.identity.node_id
-        if index not in self._comparable_indexes or not machine.configuration:
+        if index not in self._comparable_digest_indexes or not machine.configuration:
             return
         reports = machine.digests.reports_at(index)
         verdict = compare_reports(reports, unpack_configuration(machine.configuration).voters)
         hashes = ", ".join(
-            f"{self._describe_member(reporter)}: {reports[reporter].sha256.hex()[:16]}" for reporter in sorted(reports)
+            f"{self._describe_member(reporter_id)}: {reports[reporter_id].sha256.hex()[:16]}"
+            for reporter_id in sorted(reports)
         )
         if node_id in verdict.diverged:
             # This applies even if the other nodes have completed a later digest, which this node may have skipped.
             self._discard_diverged_state(
                 index, f"its digest at index {index} differs from the majority of voters ({hashes})"
             )
-        previous = self._last_comparison
-        if index < previous.entry_index:
+        previous_comparison = self._last_comparison
+        if index < previous_comparison.entry_index:
             return
         self._last_comparison = _Comparison(index, verdict)
-        if wait_for_reports and (verdict.is_majority_possible or self._last_comparison == previous):
+        if wait_for_reports and (verdict.is_majority_possible or self._last_comparison == previous_comparison):
             return
         if verdict.has_mismatch:
             self._log_mismatch(index, verdict, hashes)
         elif verdict.has_majority:
-            self._difference = ""
+            self._mismatch_description = ""
 
     def _discard_diverged_state(self, index: int, reason: str) -> NoReturn:
         """Record the divergence on disk and raise StateLost.
@@ -211,7 +214,7 @@ class DigestService(Service):
         Raises Corrupt if it cannot be recorded, because a restart would serve the diverged state again.
         """
         try:
-            self._snapshots.mark_diverged(index)
+            self._snapshot_dir.mark_diverged(index)
         except DiskFailed as error:
             raise Corrupt(
                 f"the state of this node has diverged: {reason}; {error.message}. Move the data directory away, then "
@@ -231,8 +234,8 @@ class DigestService(Service):
             if diverged_members
             else "no majority of voters agrees, so the correct state is unknown"
         )
-        self._difference = f"replica states differ at index {index}: {conclusion} ({hashes})"
-        log.warning("%s", self._difference, extra={"fields": {"digest_index": index}})
+        self._mismatch_description = f"replica states differ at index {index}: {conclusion} ({hashes})"
+        log.warning("%s", self._mismatch_description, extra={"fields": {"digest_index": index}})
 
     @property
     def _next_request_at(self) -> int:
@@ -241,8 +244,8 @@ class DigestService(Service):
         A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any
         node can report.
         """
-        interval_ms = self._level_raiser.digest_interval_ms(is_first=not self._has_requested)
-        return NEVER if interval_ms is None or self._worker.is_busy else self._last_request_at + interval_ms
+        interval_ms = self._level_raiser.digest_interval_ms(is_first_request=not self._has_requested_digest)
+        return NEVER if interval_ms is None or self._hash_job_runner.is_busy else self._last_request_at + interval_ms
 
     # ---------------------------------------------------------------- clients
 
@@ -251,9 +254,9 @@ class DigestService(Service):
 
         A second digest would be skipped by every node that is still hashing.
         """
-        if not self._worker.is_busy:
-            self._writes.write(request, now)
-        elif self._hashed_index in self._comparable_indexes:
+        if not self._hash_job_runner.is_busy:
+            self._write_service.write(request, now)
+        elif self._hashed_index in self._comparable_digest_indexes:
             self._replica.respond(request, DigestResult(self._hashed_index))
         else:
             raise Overloaded(f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly")
@@ -265,13 +268,13 @@ class DigestService(Service):
         self._replica.respond(request, DigestReportsResult(index, rows))
 
     def close(self) -> None:
-        self._worker.abandon(0)
+        self._hash_job_runner.abandon(0)
 
     def report(self) -> KvStatus:
         return {
             "digest_index": self._last_comparison.entry_index,
-            "digest_difference": self._difference,
-            "digest_pid": self._worker.pid,
+            "digest_difference": self._mismatch_description,
+            "digest_pid": self._hash_job_runner.pid,
             "digests": self._computed_count,
             "digests_failed": self._failed_count,
         }

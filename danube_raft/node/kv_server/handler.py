@@ -37,7 +37,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.admin import (
-    Announcement,
+    EtcdUrlAnnouncer,
     LeadershipService,
     MemberService,
     StatusService,
@@ -55,7 +55,7 @@ from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
-from danube_raft.node.kv_server.usage import LARGE_BYTES
+from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
@@ -71,11 +71,12 @@ from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 
-CREDIT_MS = 200
-CREDIT_DIVISOR = 16
-"""Applied entries are reported after `CREDIT_MS`, or when they reach `unapplied_max_bytes / CREDIT_DIVISOR` bytes."""
+CREDIT_REPORT_DELAY_MS = 200
+CREDIT_THRESHOLD_DIVISOR = 16
+"""Applied entries are reported after `CREDIT_REPORT_DELAY_MS`, or when they reach
+`unapplied_max_bytes / CREDIT_THRESHOLD_DIVISOR` bytes."""
 
-PROGRESS_NS = 1_000_000_000
+PROGRESS_INTERVAL_NS = 1_000_000_000
 """Interval between progress reports while many entries are applied. After a restart, a single message can contain
 64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
 
@@ -105,58 +106,58 @@ class KvServer(Handler):
         config = boot.config
         replica = self.replica = Replica(config, boot.identity, counters)
         self.outbox = replica.outbox
-        self._splitter = BodySplitter(config)
-        self._timeout_ms = config.request_timeout_ms
+        self._body_splitter = BodySplitter(config)
+        self._default_timeout_ms = config.request_timeout_ms
         self._stopwatch = stopwatch
         self._apply_durations = Histogram()
-        self._apply_times_ns: list[int] = []
+        self._unreported_apply_times_ns: list[int] = []
         """Apply duration of each message since the last report."""
         self._progress_reported_at = 0
         """Stopwatch time of the last progress report during apply."""
-        self._postponed: list[FromClient] = []
+        self._postponed_messages: list[FromClient] = []
         """Client messages that were received during a long-running operation."""
-        self._applied_entries = 0
+        self._applied_entry_count = 0
         self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
-        self._credit = CreditReporter(config)
+        self._credit_reporter = CreditReporter(config)
 
-        queue = self._queue = ReadQueue(replica)
+        read_queue = self._read_queue = ReadQueue(replica)
         self.snapshots = SnapshotService(
-            replica, queue, files, start_job, self._replace_state, lambda: self.admission.caught_up
+            replica, read_queue, files, start_job, self._replace_state, lambda: self.admission.caught_up
         )
-        self.watches = WatchService(replica, queue)
+        self.watches = WatchService(replica, read_queue)
         self.admission = Admission(replica)
         self._auth_guard = None if marker is None else AuthGuard(replica, self.admission, marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
-        self.writes = WriteService(replica, self.access, queue)
+        self.writes = WriteService(replica, self.access, read_queue)
         self.deletes = DeleteService(replica, self.writes)
-        self.reads = ReadService(replica, queue, UserQueries(replica, self.access).handlers)
-        self._status = StatusService(replica, boot.pid, self.report, self.access, host)
-        self._usage = UsageService(replica, queue, self.access, self.watches, host)
+        self.reads = ReadService(replica, read_queue, UserQueries(replica, self.access).handlers)
+        self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
+        self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
-        confirmation = LevelConfirmation(replica, self.admission, self.writes)
+        level_confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
             DigestService(
-                replica, self.admission, self.writes, files.store, start_job, self._level_raiser, confirmation
+                replica, self.admission, self.writes, files.store, start_job, self._level_raiser, level_confirmation
             ),
             self._level_raiser,
-            confirmation,
+            level_confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
-            LockService(replica, self.writes, queue),
+            LockService(replica, self.writes, read_queue),
             self.reads,
             self.snapshots,
             self.watches,
             # Must follow the services that queue reads in their `tick`.
-            queue,
+            read_queue,
             LeadershipService(replica),
-            self._status,
-            self._usage,
+            self._status_service,
+            self._usage_service,
             MemberService(replica),
-            Announcement(replica, self.writes),
+            EtcdUrlAnnouncer(replica, self.writes),
             # Must follow the services that can deny access in their `tick`.
             self.access,
         )
@@ -164,16 +165,18 @@ class KvServer(Handler):
 
     def _connect_services(self) -> None:
         """Build the tables that route operations, messages and timers to the services."""
-        self._operations = {op: self.writes.write for op, operation in OPERATIONS.items() if operation.kind == WRITE}
+        self._request_handlers = {
+            op: self.writes.write for op, operation in OPERATIONS.items() if operation.kind == WRITE
+        }
         """Writes go to `WriteService` by default. Another service can intercept a write and forward it."""
-        self._messages: dict[type, list[Callable[[Any, int], None]]] = {}
+        self._message_handlers: dict[type, list[Callable[[Any, int], None]]] = {}
         for service in self._services:
-            self._operations.update(service.operations)
-            for kind, handle in service.messages.items():
-                self._messages.setdefault(kind, []).append(handle)
+            self._request_handlers.update(service.operations)
+            for message_type, handler in service.messages.items():
+                self._message_handlers.setdefault(message_type, []).append(handler)
         self.replica.timers.update(dict.fromkeys(self._services, NEVER))
-        self._messages[local.Committed] = [self._apply_committed]
-        self._messages[local.Role] = [self._on_role_changed]
+        self._message_handlers[local.Committed] = [self._apply_committed]
+        self._message_handlers[local.Role] = [self._on_role_changed]
 
     @property
     def ready(self) -> bool:
@@ -190,26 +193,26 @@ class KvServer(Handler):
         """Process a message from a client, consensus or the supervisor."""
         if edge == CLIENTS:
             if isinstance(message, FromClient):
-                if self._postponed:
+                if self._postponed_messages:
                     # Preserve the order of each client's requests.
-                    self._postponed.append(message)
+                    self._postponed_messages.append(message)
                 else:
                     self._on_client_message(message, now)
             elif isinstance(message, ClientDisconnected):
                 self.watches.connection_closed(message.identity)
-                self._queue.connection_closed(message.identity)
+                self._read_queue.connection_closed(message.identity)
             elif isinstance(message, ClientQueueFull):
                 self.watches.connection_full(message.identity, now)
         elif edge == CONSENSUS:
-            for handle in self._messages[type(message)]:
-                handle(message, now)
+            for handler in self._message_handlers[type(message)]:
+                handler(message, now)
         elif isinstance(message, local.SupervisorReport):
-            self._status.supervisor_diagnostics = message.status
+            self._status_service.supervisor_diagnostics = message.status
 
     def tick(self, now: int) -> None:
         """Run each service that is due, then send the responses."""
-        if self._postponed:
-            postponed, self._postponed = self._postponed, []
+        if self._postponed_messages:
+            postponed, self._postponed_messages = self._postponed_messages, []
             for message in postponed:
                 self._on_client_message(message, now)
         replica = self.replica
@@ -218,21 +221,23 @@ class KvServer(Handler):
             if wake_at <= now:
                 timers[service] = NEVER
                 service.tick(now)
-        if self._credit.should_report(len(self.outbox) > 0, now):
+        if self._credit_reporter.should_report(len(self.outbox) > 0, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
-        if replica.slow_log.log_limit.due_at <= now:
-            replica.slow_log.log_limit.tick(now)
+        if replica.slow_log.log_rate_limiter.due_at <= now:
+            replica.slow_log.log_rate_limiter.tick(now)
         if replica.replies.usage is not None:
-            self._usage.finish_iteration(now)
+            self._usage_service.finish_iteration(now)
         can_respond = self._auth_guard is None or self._auth_guard.can_respond()
         replica.replies.flush(self.outbox if can_respond else [])
         replica.iterations += 1
 
     def next_timer(self) -> int:
         """The earliest timer of all services."""
-        if self._postponed:
+        if self._postponed_messages:
             return 0
-        return min(self._credit.deadline, self.replica.slow_log.log_limit.due_at, *self.replica.timers.values())
+        return min(
+            self._credit_reporter.deadline, self.replica.slow_log.log_rate_limiter.due_at, *self.replica.timers.values()
+        )
 
     def can_exit(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
@@ -254,9 +259,9 @@ class KvServer(Handler):
         The port queues only a few unread messages, and then stops processing heartbeats too. If a client disconnects
         as a result, libzmq aborts this process on the next read (`Assertion failed: !_io_error`).
         """
-        size = sum(map(_message_bytes, self._postponed))
+        size = sum(map(_message_bytes, self._postponed_messages))
         while size <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
-            self._postponed += messages
+            self._postponed_messages += messages
             size += sum(map(_message_bytes, messages))
 
     def should_accept_key(self, key: str) -> bool:
@@ -268,34 +273,36 @@ class KvServer(Handler):
         return self.access.is_trusted_key(key)
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
-        envelope, body, key, descriptor = message
+        envelope, body, key, socket_fd = message
         if len(envelope) > 2:
             key = self.access.resolve_sender(envelope, key)
-        is_checked = self.access.has_keys or key != ""
-        requests, framing_error = self._splitter.split(body)
+        needs_authentication = self.access.has_keys or key != ""
+        requests, framing_error = self._body_splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
         usage = replica.replies.usage
         for raw_request, size in requests:
             try:
-                if is_checked:
+                if needs_authentication:
                     self.access.authenticate(key)
                 fields = check(raw_request)
-                if fields[OP] not in self._operations:
+                if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
             except DanubeRaftError as error:
                 self._reject(envelope, raw_request[REQUEST_ID], error)
             else:
-                if usage is not None and ((weight := next(usage.request_weights)) or size >= LARGE_BYTES):
-                    usage.count_request((envelope, key, descriptor, fields), size, weight)
+                if usage is not None and (
+                    (sample_weight := next(usage.request_weights)) or size >= LARGE_MESSAGE_BYTES
+                ):
+                    usage.count_request((envelope, key, socket_fd, fields), size, sample_weight)
                 timeout_ms = fields[TIMEOUT_MS]
                 if timeout_ms is None:
-                    timeout_ms = self._timeout_ms
+                    timeout_ms = self._default_timeout_ms
                 elif timeout_ms > REQUEST_MS:
                     timeout_ms = REQUEST_MS
                 deadline = now + timeout_ms
-                request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, descriptor, now, None))
+                request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
                 self._serve(request, now)
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
@@ -310,7 +317,7 @@ class KvServer(Handler):
             if request.key:
                 self.access.check(request)
             self.admission.check_space(request)
-            self._operations[request.fields[OP]](request, now)
+            self._request_handlers[request.fields[OP]](request, now)
         except DanubeRaftError as error:
             self._reject(request.envelope, request.fields[REQUEST_ID], error, request)
 
@@ -328,37 +335,37 @@ class KvServer(Handler):
 
     def _apply_committed(self, message: local.Committed, now: int) -> None:
         started_ns = self._progress_reported_at = self._stopwatch()
-        replica, size = self.replica, 0
+        replica, applied_bytes = self.replica, 0
         # A garbage collection in the middle of a large delete would be slow.
         with gc_paused():
             for entry in message.entries:
                 if entry.index <= self._snapshot_index:
                     continue
-                before_bytes = replica.machine.history.state_bytes
+                previous_state_bytes = replica.machine.history.state_bytes
                 try:
                     self.writes.apply(entry, now)
                     for service in tuple(replica.listeners):
                         service.entry_applied(entry, now)
-                    if replica.machine.history.state_bytes < before_bytes:
+                    if replica.machine.history.state_bytes < previous_state_bytes:
                         for service in self._services:
-                            service.state_shrunk(before_bytes, now)
+                            service.state_shrunk(previous_state_bytes, now)
                 except Exception as error:
                     error.add_note(f"while applying entry {entry.index} of term {entry.term}; stopping the node")
                     raise
-                size += entry_bytes(entry)
+                applied_bytes += entry_bytes(entry)
                 self._report_progress()
-        replica.applied_bytes += size
-        self._credit.record_applied(size, now)
-        if replica.applied_bytes >= self.snapshots.wake_at_bytes:
+        replica.applied_bytes += applied_bytes
+        self._credit_reporter.record_applied(applied_bytes, now)
+        if replica.applied_bytes >= self.snapshots.wake_at_applied_bytes:
             self.snapshots.wake()
         duration_ns = self._stopwatch() - started_ns
-        self._apply_times_ns.append(duration_ns)
-        self._applied_entries += len(message.entries)
+        self._unreported_apply_times_ns.append(duration_ns)
+        self._applied_entry_count += len(message.entries)
         self.writes.record_latencies(message.at_ms or now, now + duration_ns // 1_000_000)
 
     def _report_progress(self) -> None:
         """Report progress if due. Called after each entry, and periodically while a large entry is applied."""
-        if self._stopwatch() - self._progress_reported_at >= PROGRESS_NS:
+        if self._stopwatch() - self._progress_reported_at >= PROGRESS_INTERVAL_NS:
             self.snapshots.files.report_progress()
             self._progress_reported_at = self._stopwatch()
 
@@ -379,10 +386,10 @@ class KvServer(Handler):
 
     def report(self, now: int) -> KvStatus:
         replica, machine = self.replica, self.replica.machine
-        self._status.record_sample(self.writes.batches.durations, now)
-        for duration_ns in self._apply_times_ns:
+        self._status_service.record_sample(self.writes.batches.durations, now)
+        for duration_ns in self._unreported_apply_times_ns:
             self._apply_durations.observe(duration_ns)
-        self._apply_times_ns.clear()
+        self._unreported_apply_times_ns.clear()
         status: KvStatus = {
             "applied_index": machine.applied_index,
             "revision": machine.revision,
@@ -399,7 +406,7 @@ class KvServer(Handler):
             "auth_revision": machine.users.accounts.revision,
             "leases": len(machine.leases),
             "sessions": len(machine.sessions),
-            "proposals_applied": self._applied_entries,
+            "proposals_applied": self._applied_entry_count,
             "apply_seconds": self._apply_durations.report(),
             "slow_requests": replica.slow_log.total,
             "serves": self.admission.caught_up,
@@ -423,23 +430,25 @@ class CreditReporter:
     """
 
     def __init__(self, config: Config) -> None:
-        self._max_bytes = config.unapplied_max_bytes // CREDIT_DIVISOR
-        self._bytes = 0
+        self._max_unreported_bytes = config.unapplied_max_bytes // CREDIT_THRESHOLD_DIVISOR
+        self._unreported_bytes = 0
         self.deadline = NEVER
         """Deadline for the next report."""
 
     def record_applied(self, size: int, now: int) -> None:
         """Record that `size` bytes of entries were applied."""
-        self._bytes += size
+        self._unreported_bytes += size
         if self.deadline == NEVER:
-            self.deadline = now + CREDIT_MS
+            self.deadline = now + CREDIT_REPORT_DELAY_MS
 
     def should_report(self, can_piggyback: bool, now: int) -> bool:
         """Whether to report now.
 
         `can_piggyback` is true if another message is being sent anyway, usually to consensus.
         """
-        if self.deadline == NEVER or not (can_piggyback or self._bytes >= self._max_bytes or now >= self.deadline):
+        if self.deadline == NEVER or not (
+            can_piggyback or self._unreported_bytes >= self._max_unreported_bytes or now >= self.deadline
+        ):
             return False
-        self._bytes, self.deadline = 0, NEVER
+        self._unreported_bytes, self.deadline = 0, NEVER
         return True

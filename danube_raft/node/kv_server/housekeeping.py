@@ -3,7 +3,7 @@
 Both are ordinary log commands, so every replica applies them identically. When an expiry is applied, each lease's
 deadline and generation are checked again, against the cluster time of the entry. At most one command of each kind is in
 flight. It is considered lost on a role change, or after `REQUEST_MS`, when its batch is no longer proposed. Compactions
-are rate-limited (`Pacer`).
+are rate-limited (`ProposalPacer`).
 
 After a restart, cluster time resumes from the timestamp of the last entry. While leases exist, an idle leader therefore
 proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
@@ -18,67 +18,67 @@ from __future__ import annotations
 
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
-from danube_raft.node.kv_server.service import Pacer, Replica, Service
+from danube_raft.node.kv_server.service import ProposalPacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import REQUEST_MS
 
-CHECK_DELAY_MS = 100
+HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
 
 
 class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
-    def __init__(self, replica: Replica, writes: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
-        self._writes = writes
-        self._time_base_ms = 0
-        self._time_at_ms = 0
-        self._check_at = 0
-        self._expiry_lost_at = 0
+        self._write_service = write_service
+        self._known_cluster_ms = 0
+        self._cluster_time_seen_at = 0
+        self._next_expiry_check_at = 0
+        self._expiry_proposal_deadline = 0
         """Time at which the in-flight expiry is considered lost, or 0 if none is in flight."""
-        self._compaction_pacer = Pacer()
-        self._memory = MemoryRelease()
-        self._is_release_due = False
+        self._compaction_pacer = ProposalPacer()
+        self._memory_release = MemoryRelease()
+        self._is_memory_release_due = False
 
     @property
     def _is_leader(self) -> bool:
         return self._replica.role.role == "leader"
 
     def state_replaced(self, now: int) -> None:
-        self._time_base_ms, self._time_at_ms = self._replica.machine.cluster_ms, now
+        self._known_cluster_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
-        self._is_release_due = self._memory.is_due(self._replica.machine, before_bytes)
-        if self._is_release_due:
-            self.wake(now + CHECK_DELAY_MS)
+        self._is_memory_release_due = self._memory_release.is_due(self._replica.machine, before_bytes)
+        if self._is_memory_release_due:
+            self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
-        self._time_base_ms, self._time_at_ms = role.time_base_ms, role.time_at_ms
-        self._expiry_lost_at = self._check_at = 0
-        self._compaction_pacer = Pacer()
-        self.listen(self._is_leader)
+        self._known_cluster_ms, self._cluster_time_seen_at = role.time_base_ms, role.time_at_ms
+        self._expiry_proposal_deadline = self._next_expiry_check_at = 0
+        self._compaction_pacer = ProposalPacer()
+        self.listen_for_entries(self._is_leader)
         self.wake()
 
     def entry_applied(self, entry: Entry, now: int) -> None:
         """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
-        self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
-        self.wake(now + CHECK_DELAY_MS)
+        self._known_cluster_ms, self._cluster_time_seen_at = entry.stamp_ms, now
+        self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def tick(self, now: int) -> None:
-        if self._is_release_due:
-            self._is_release_due = False
-            self._memory.release(self._replica.machine)
+        if self._is_memory_release_due:
+            self._is_memory_release_due = False
+            self._memory_release.release(self._replica.machine)
         if not self._is_leader:
             return
         self._maybe_compact(now)
-        if now >= self._expiry_lost_at:
-            self._expiry_lost_at = 0
-            if now >= self._check_at:
+        if now >= self._expiry_proposal_deadline:
+            self._expiry_proposal_deadline = 0
+            if now >= self._next_expiry_check_at:
                 self._maybe_expire_leases(now)
         self.wake(self._next_expiry_at())
 
@@ -91,7 +91,7 @@ class Housekeeping(Service):
             if revision is None:
                 return
             pacer.record_proposal(now)
-            self._writes.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
+            self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
 
     def _on_compaction_applied(self) -> None:
@@ -101,22 +101,22 @@ class Housekeeping(Service):
 
     def _maybe_expire_leases(self, now: int) -> None:
         config, leases = self._replica.config, self._replica.machine.leases
-        time_ms = self._time_base_ms + now - self._time_at_ms
-        expired_leases = leases.find_expired(time_ms, config.expire_max_leases, config.delete_max_keys)
-        needs_checkpoint = now - self._time_at_ms >= config.lease_checkpoint_ms and len(leases) > 0
-        if expired_leases or needs_checkpoint:
-            self._check_at = now + config.expiry_check_ms
-            self._expiry_lost_at = now + REQUEST_MS
-            self._writes.propose(ExpireOp(tuple(expired_leases)), on_applied=self._on_expiry_applied)
+        estimated_cluster_ms = self._known_cluster_ms + now - self._cluster_time_seen_at
+        expired_leases = leases.find_expired(estimated_cluster_ms, config.expire_max_leases, config.delete_max_keys)
+        needs_time_checkpoint = now - self._cluster_time_seen_at >= config.lease_checkpoint_ms and len(leases) > 0
+        if expired_leases or needs_time_checkpoint:
+            self._next_expiry_check_at = now + config.expiry_check_ms
+            self._expiry_proposal_deadline = now + REQUEST_MS
+            self._write_service.propose(ExpireOp(tuple(expired_leases)), on_applied=self._on_expiry_applied)
 
     def _on_expiry_applied(self) -> None:
-        self._expiry_lost_at = 0
+        self._expiry_proposal_deadline = 0
 
     def _next_expiry_at(self) -> int:
-        if self._expiry_lost_at:
-            return self._expiry_lost_at
+        if self._expiry_proposal_deadline:
+            return self._expiry_proposal_deadline
         deadline = self._replica.machine.leases.next_deadline()
         if deadline is None:
             return NEVER
-        delay_ms = min(deadline - self._time_base_ms, self._replica.config.lease_checkpoint_ms)
-        return max(self._check_at, self._time_at_ms + delay_ms)
+        delay_ms = min(deadline - self._known_cluster_ms, self._replica.config.lease_checkpoint_ms)
+        return max(self._next_expiry_check_at, self._cluster_time_seen_at + delay_ms)

@@ -20,7 +20,7 @@ from danube_raft.wire.records import KEY
 K = TypeVar("K")
 Prefixes: TypeAlias = tuple[AnyKey, ...]
 
-MAX_EVENTS = 10_000
+MAX_EVENT_LOOKUPS = 10_000
 """With more new events than this, all waiters are returned without lookups, to avoid delaying other clients."""
 
 
@@ -31,8 +31,8 @@ class KeyWaiters(PendingRequests[K]):
         super().__init__(quota)
         self.scanned_revision = 0
         """The revision up to which events have been looked up."""
-        self._table: PrefixTable[int] = PrefixTable()
-        self._prefixes: dict[int, Prefixes] = {}
+        self._tickets_by_prefix: PrefixTable[int] = PrefixTable()
+        self._prefixes_by_ticket: dict[int, Prefixes] = {}
         """Prefixes by request number."""
 
     def wait(self, key: K, request: ClientRequest, prefixes: Prefixes, revision: int) -> None:
@@ -40,8 +40,8 @@ class KeyWaiters(PendingRequests[K]):
         if not self:
             self.scanned_revision = revision
         self.add(key, request)
-        self._prefixes[self._last_ticket] = prefixes
-        self._table.add(self._last_ticket, prefixes)
+        self._prefixes_by_ticket[self._last_ticket] = prefixes
+        self._tickets_by_prefix.add(self._last_ticket, prefixes)
 
     def pop_changed(self, history: History) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose keys may have changed after `scanned_revision`, in arrival order.
@@ -51,14 +51,17 @@ class KeyWaiters(PendingRequests[K]):
         scanned_revision, self.scanned_revision = self.scanned_revision, history.revision
         if scanned_revision == history.revision or not self:
             return []
-        first_position = history.event_position(scanned_revision + 1)
-        if scanned_revision < history.compaction_revision or len(history.events) - first_position > MAX_EVENTS:
+        first_event_position = history.event_position(scanned_revision + 1)
+        if (
+            scanned_revision < history.compaction_revision
+            or len(history.events) - first_event_position > MAX_EVENT_LOOKUPS
+        ):
             return self.pop_matching(lambda _: True)
         matches: list[tuple[int, tuple[K, ClientRequest]]] = []
-        for event in history.events[first_position:]:
-            matches += [(ticket, self._pop(ticket)) for ticket in set(self._table.find(event[KEY]))]
+        for event in history.events[first_event_position:]:
+            matches += [(ticket, self._pop(ticket)) for ticket in set(self._tickets_by_prefix.find(event[KEY]))]
         return [waiter for _, waiter in sorted(matches)]
 
     def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
-        self._table.remove(ticket, self._prefixes.pop(ticket))
+        self._tickets_by_prefix.remove(ticket, self._prefixes_by_ticket.pop(ticket))
         return super()._pop(ticket)

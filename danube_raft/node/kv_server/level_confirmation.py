@@ -29,87 +29,93 @@ from danube_raft.wire.cluster_operations import ConfirmFeatureLevelOp, DigestOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
 
-AUTH_LEVEL = 3
-CHECK_MS = 100
+AUTH_FEATURE_LEVEL = 3
+CONFIRMATION_CHECK_INTERVAL_MS = 100
 """Interval between checks while this node has yet to confirm."""
-DIGEST_MS = 1_000
+MIN_DIGEST_INTERVAL_MS = 1_000
 """Minimum interval between the digests that `auth_enable` requests at level 3."""
 
 
 class LevelConfirmation(Service):
     """Confirms the feature level for this node, and serves `auth_enable`."""
 
-    def __init__(self, replica: Replica, admission: Admission, writes: WriteService) -> None:
+    def __init__(self, replica: Replica, admission: Admission, write_service: WriteService) -> None:
         self.operations = {"auth_enable": self._enable_auth}
         self._replica = replica
         self._admission = admission
-        self._writes = writes
-        self._reached_index: int | None = None
-        """The applied index at which this process first had a state at `AUTH_LEVEL` or higher."""
-        self._earlier_batches: list[Batch] = []
+        self._write_service = write_service
+        self._auth_level_reached_index: int | None = None
+        """The applied index at which this process first had a state at `AUTH_FEATURE_LEVEL` or higher."""
+        self._batches_before_auth_level: list[Batch] = []
         """The batches that were not applied at that time."""
-        self._reporters: set[int] = set()
+        self._digest_reporter_ids: set[int] = set()
         """The nodes that have reported a digest after that index."""
-        self._confirm_at = self._digest_at = 0
+        self._next_confirmation_at = self._next_digest_request_at = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
-        self.listen()
+        self.listen_for_entries()
 
     def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
-        self._check_level()
+        self._track_feature_level()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        self._check_level()
+        self._track_feature_level()
 
-    def _check_level(self) -> None:
+    def _track_feature_level(self) -> None:
         machine = self._replica.machine
-        if machine.feature_level >= AUTH_LEVEL and self._reached_index is None:
-            self._reached_index = machine.applied_index
-            self._earlier_batches = self._writes.batches.unapplied()
-        if machine.feature_level > AUTH_LEVEL:
+        if machine.feature_level >= AUTH_FEATURE_LEVEL and self._auth_level_reached_index is None:
+            self._auth_level_reached_index = machine.applied_index
+            self._batches_before_auth_level = self._write_service.batches.unapplied()
+        if machine.feature_level > AUTH_FEATURE_LEVEL:
             self.wake()
 
-    def _has_earlier_batches(self) -> bool:
+    def _has_batches_before_auth_level(self) -> bool:
         """Whether a batch from before the rise is pending. A later batch does not cancel it, but renumbers it."""
-        if self._earlier_batches:
-            unapplied = set(self._writes.batches.unapplied())
-            self._earlier_batches = [batch for batch in self._earlier_batches if batch in unapplied]
-        return bool(self._earlier_batches)
+        if self._batches_before_auth_level:
+            unapplied = set(self._write_service.batches.unapplied())
+            self._batches_before_auth_level = [batch for batch in self._batches_before_auth_level if batch in unapplied]
+        return bool(self._batches_before_auth_level)
 
     def tick(self, now: int) -> None:
         """Propose this node's confirmation if the state lacks it."""
         is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed_members
-        self.listen(is_unconfirmed)
+        self.listen_for_entries(is_unconfirmed)
         if not is_unconfirmed:
             return
-        if now >= self._confirm_at and self._admission.caught_up and not self._has_earlier_batches():
-            self._confirm_at = now + REQUEST_MS
-            self._writes.propose(ConfirmFeatureLevelOp())
-        self.wake(now + CHECK_MS)
+        if (
+            now >= self._next_confirmation_at
+            and self._admission.caught_up
+            and not self._has_batches_before_auth_level()
+        ):
+            self._next_confirmation_at = now + REQUEST_MS
+            self._write_service.propose(ConfirmFeatureLevelOp())
+        self.wake(now + CONFIRMATION_CHECK_INTERVAL_MS)
 
     def can_report_digest(self) -> bool:
         """Whether this node may report a digest, which counts as its confirmation at level 3."""
-        return self._replica.machine.feature_level != AUTH_LEVEL or not self._has_earlier_batches()
+        return self._replica.machine.feature_level != AUTH_FEATURE_LEVEL or not self._has_batches_before_auth_level()
 
     def record_reports(self, index: int) -> None:
         """Process new reports for the digest at `index`."""
-        if self._reached_index is not None and index > self._reached_index:
-            self._reporters.update(self._replica.machine.digests.reports_at(index))
+        if self._auth_level_reached_index is not None and index > self._auth_level_reached_index:
+            self._digest_reporter_ids.update(self._replica.machine.digests.reports_at(index))
 
     def _enable_auth(self, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
-        needs_digest = machine.feature_level == AUTH_LEVEL
-        unconfirmed_ids = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed_members
+        needs_digest = machine.feature_level == AUTH_FEATURE_LEVEL
+        unconfirmed_ids = (
+            machine.member_ids - self._digest_reporter_ids if needs_digest else machine.unconfirmed_members
+        )
         if not unconfirmed_ids or machine.users.accounts.is_enabled:
-            self._writes.write(request, now)
+            self._write_service.write(request, now)
             return
-        if needs_digest and now >= self._digest_at:
-            self._digest_at = now + DIGEST_MS
-            self._writes.propose(DigestOp())
+        if needs_digest and now >= self._next_digest_request_at:
+            self._next_digest_request_at = now + MIN_DIGEST_INTERVAL_MS
+            self._write_service.propose(DigestOp())
         members = describe_members(machine, unconfirmed_ids)
         raise Timeout(
             f"authentication was not enabled: still waiting for {members} to confirm "
-            f"feature level {machine.feature_level}, because a member below level {AUTH_LEVEL} would keep serving "
-            "anonymous clients. Start or reconnect each such member, or remove it, and try again",
+            f"feature level {machine.feature_level}, because a member below level {AUTH_FEATURE_LEVEL} would "
+            "keep serving anonymous clients. Start or reconnect each such member, or remove it, and try again",
             UNCONFIRMED_LEVEL,
         )

@@ -6,8 +6,8 @@
   `digest_ms` is. A follower requests them too, if the leader runs a release that does not.
 - The first raise goes directly to the highest common level. A node therefore waits only at level 1, and a rolling
   upgrade from a higher level never waits.
-- The wait ends early if the level cannot rise, and after `READY_WAIT_MS` if a member does not report, because the other
-  members can serve clients without it.
+- The wait ends early if the level cannot rise, and after `MAX_READINESS_WAIT_MS` if a member does not report, because
+  the other members can serve clients without it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from danube_raft.config import NEVER
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.reserved import count_internal_keys, is_level_held
+from danube_raft.kv.reserved import count_internal_keys, is_feature_level_pinned
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
@@ -26,12 +26,13 @@ from danube_raft.wire.cluster_operations import RaiseFeatureLevelOp
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.status import KvStatus
 
-NEW_CLUSTER_MS = 60_000
-"""A cluster younger than this requests a digest every `RAISE_MS` until it reaches this release's feature level."""
-RAISE_MS = 200
-FOLLOWER_RAISE_MS = 1_000
+MAX_NEW_CLUSTER_AGE_MS = 60_000
+"""A cluster younger than this requests a digest every `LEADER_DIGEST_INTERVAL_MS` until it reaches this release's
+feature level."""
+LEADER_DIGEST_INTERVAL_MS = 200
+FOLLOWER_DIGEST_INTERVAL_MS = 1_000
 """A follower in a new cluster requests a digest if the leader has requested none for this long."""
-READY_WAIT_MS = 30_000
+MAX_READINESS_WAIT_MS = 30_000
 """How long a node of a new cluster waits for the level, counted from its first contact with a leader."""
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -46,60 +47,62 @@ def describe_members(machine: Machine, node_ids: Iterable[int]) -> str:
 class LevelRaiser(Service):
     """Decides when digests are requested, and proposes the higher level that their reports allow."""
 
-    def __init__(self, replica: Replica, writes: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
-        self._writes = writes
+        self._write_service = write_service
         self._supported_levels: dict[int, int] = {}
         """The level in each node's last report."""
-        self._wait_until = NEVER
-        self._has_stopped_waiting = False
-        self._blocking_keys = 0
+        self._readiness_deadline = NEVER
+        self._is_readiness_wait_over = False
+        self._blocking_key_count = 0
         """Number of keys that last prevented raising the feature level."""
 
     @property
     def is_waiting(self) -> bool:
         """Whether readiness must wait, because the level is about to rise or this node has yet to confirm it."""
-        if self._has_stopped_waiting:
+        if self._is_readiness_wait_over:
             return False
         return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed_members
 
     def _is_bootstrapping(self) -> bool:
         """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""
         machine = self._replica.machine
-        if machine.feature_level > 1 or machine.cluster_ms >= NEW_CLUSTER_MS or not machine.configuration:
+        if machine.feature_level > 1 or machine.cluster_ms >= MAX_NEW_CLUSTER_AGE_MS or not machine.configuration:
             return False
-        has_oldest_release = 1 in map(self._supported_levels.get, machine.member_ids)
-        return not has_oldest_release and not is_level_held(machine.history, 1)
+        has_level_1_member = 1 in map(self._supported_levels.get, machine.member_ids)
+        return not has_level_1_member and not is_feature_level_pinned(machine.history, 1)
 
     def role_changed(self, now: int) -> None:
         """Start the wait when a leader is first known."""
-        if self._wait_until == NEVER and self._replica.role.leader_id:
-            self._wait_until = now + READY_WAIT_MS
-            self.wake(self._wait_until)
+        if self._readiness_deadline == NEVER and self._replica.role.leader_id:
+            self._readiness_deadline = now + MAX_READINESS_WAIT_MS
+            self.wake(self._readiness_deadline)
 
     def tick(self, now: int) -> None:  # noqa: ARG002
         """End the wait."""
-        if unreported := self._describe_unreported():
+        if unreported_members := self._describe_unreported_members():
             log.warning(
                 "the feature level stays at 1 until every member reports its version: no report from %s",
-                unreported,
+                unreported_members,
             )
-        self._has_stopped_waiting = True
+        self._is_readiness_wait_over = True
 
-    def _describe_unreported(self) -> str:
+    def _describe_unreported_members(self) -> str:
         machine = self._replica.machine
-        if self._has_stopped_waiting or not self._is_bootstrapping():
+        if self._is_readiness_wait_over or not self._is_bootstrapping():
             return ""
         return describe_members(machine, machine.member_ids - self._supported_levels.keys())
 
-    def digest_interval_ms(self, is_first: bool) -> int | None:
+    def digest_interval_ms(self, is_first_request: bool) -> int | None:
         """Return the time between the last digest and this node's next request, or None if it requests none."""
         machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
         if role.role != "leader":
-            return FOLLOWER_RAISE_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
-        is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_CLUSTER_MS
-        if is_new and (interval_ms or self._is_bootstrapping()):
-            return 0 if is_first else min(interval_ms or RAISE_MS, RAISE_MS)
+            return (
+                FOLLOWER_DIGEST_INTERVAL_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
+            )
+        is_new_cluster = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < MAX_NEW_CLUSTER_AGE_MS
+        if is_new_cluster and (interval_ms or self._is_bootstrapping()):
+            return 0 if is_first_request else min(interval_ms or LEADER_DIGEST_INTERVAL_MS, LEADER_DIGEST_INTERVAL_MS)
         return interval_ms or None
 
     def record_reports(self, index: int) -> None:
@@ -112,7 +115,7 @@ class LevelRaiser(Service):
         level = machine.digests.supported_level(index, machine.member_ids)
         if level > machine.feature_level and self._can_raise(level):
             log.info("all members support feature level %d: raising it from %d", level, machine.feature_level)
-            self._writes.propose(RaiseFeatureLevelOp(level))
+            self._write_service.propose(RaiseFeatureLevelOp(level))
 
     def _can_raise(self, level: int) -> bool:
         machine = self._replica.machine
@@ -123,15 +126,15 @@ class LevelRaiser(Service):
                 HOLD_FEATURE_LEVEL_KEY,
             )
             return False
-        blocking_keys = count_internal_keys(machine.history) if machine.feature_level == 1 else 0
-        if blocking_keys and blocking_keys != self._blocking_keys:
+        blocking_key_count = count_internal_keys(machine.history) if machine.feature_level == 1 else 0
+        if blocking_key_count and blocking_key_count != self._blocking_key_count:
             log.warning(
                 "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "
                 "there; move them",
-                machine.feature_level, level, " and ".join(RESERVED_PREFIXES), blocking_keys,
+                machine.feature_level, level, " and ".join(RESERVED_PREFIXES), blocking_key_count,
             )  # fmt: skip
-        self._blocking_keys = blocking_keys
-        return not blocking_keys
+        self._blocking_key_count = blocking_key_count
+        return not blocking_key_count
 
     def report(self) -> KvStatus:
-        return {"level_awaits": self._describe_unreported()}
+        return {"level_awaits": self._describe_unreported_members()}

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
-from danube_raft.kv.locks import MAX_LIST_WORK, list_held_locks, queue_order, read_queue, waiter_key
+from danube_raft.kv.locks import MAX_LOCK_LIST_WORK_UNITS, list_held_locks, read_queue, waiter_key, waiter_sort_key
 from danube_raft.kv.record import Record, wire_bytes
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
@@ -31,19 +31,19 @@ from danube_raft.wire.records import KEY
 class LockService(Service):
     """Serves `lock` and `lock_list`."""
 
-    def __init__(self, replica: Replica, writes: WriteService, reads: ReadQueue) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService, read_queue: ReadQueue) -> None:
         self.operations = {
-            **route(LockOp, self._lock),
-            "lock_list": lambda request, now: reads.serve(request, self._list_locks, now),
+            **route(LockOp, self._serve_lock_request),
+            "lock_list": lambda request, now: read_queue.serve(request, self._list_locks, now),
         }
-        self._reads = reads
+        self._read_queue = read_queue
         self._replica = replica
-        self._writes = writes
-        self._waiting: KeyWaiters[int] = KeyWaiters(
+        self._write_service = write_service
+        self._waiting_requests: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} lock requests are already pending; retry shortly")
         )
         """Waiting requests, each with its fencing token."""
-        self._queues: dict[str, Sequence[Record]] = {}
+        self._cached_lock_queues: dict[str, Sequence[Record]] = {}
         """Cache of the queues at revision `_cached_revision`, by lock name."""
         self._cached_revision = 0
 
@@ -56,51 +56,53 @@ class LockService(Service):
         while count < len(held_locks) and size < self._replica.config.page_max_bytes:
             size += len(held_locks[count].name) + wire_bytes(held_locks[count].holder)
             count += 1
-        self._reads.spend(work_units, size)
-        is_complete = count == len(held_locks) and work_units <= MAX_LIST_WORK
+        self._read_queue.spend_budget(work_units, size)
+        is_complete = count == len(held_locks) and work_units <= MAX_LOCK_LIST_WORK_UNITS
         self._replica.respond(request, LockListResult(held_locks[:count], is_complete))
 
-    def _lock(self, op: LockOp, request: ClientRequest, now: int) -> None:
+    def _serve_lock_request(self, op: LockOp, request: ClientRequest, now: int) -> None:
         fields, min_revision = request.fields, request.fields[MIN_REVISION]
         wait_until = now + min(op.wait_ms, REQUEST_MS)
         if min_revision is not None:
             fields = replace_operation(fields, op._replace(seen=min_revision[MIN_REVISION_NUMBER]))
-        self._writes.write(request._replace(fields=fields, on_success=partial(self._on_enqueued, wait_until)), now)
+        self._write_service.write(
+            request._replace(fields=fields, on_success=partial(self._on_enqueued, wait_until)), now
+        )
 
     def _on_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: WireArray) -> None:
         self._respond_or_wait(LockOp.read_result(result).fencing_token, request._replace(deadline=wait_until))
 
-    def _respond_or_wait(self, token: int, request: ClientRequest, can_wait: bool = True) -> None:
+    def _respond_or_wait(self, fencing_token: int, request: ClientRequest, can_wait: bool = True) -> None:
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         op = request.parse(LockOp)
         name, lease = op.name, op.lease
         try:
-            waiters, key = self._lock_queue(name), waiter_key(name, lease)
-            queue_position = bisect_left(waiters, (token, key), key=queue_order)
-            if queue_position == len(waiters) or queue_order(waiters[queue_position]) != (token, key):
+            waiters, key = self._read_lock_queue(name), waiter_key(name, lease)
+            queue_position = bisect_left(waiters, (fencing_token, key), key=waiter_sort_key)
+            if queue_position == len(waiters) or waiter_sort_key(waiters[queue_position]) != (fencing_token, key):
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
             if queue_position and can_wait:
-                self._wait(token, request, (key, waiters[queue_position - 1][KEY]))
+                self._wait_for_key_change(fencing_token, request, (key, waiters[queue_position - 1][KEY]))
             else:
-                self._replica.respond(request, LockResult(token, queue_position))
+                self._replica.respond(request, LockResult(fencing_token, queue_position))
         except Overloaded as error:
             # The key is already in the queue, so the error must not imply that the request had no effect.
             self._replica.reject(request, Uncertain(error.message))
         except Rejected as error:
             self._replica.reject(request, error)
 
-    def _lock_queue(self, name: str) -> Sequence[Record]:
+    def _read_lock_queue(self, name: str) -> Sequence[Record]:
         history = self._replica.machine.history
         if self._cached_revision != history.revision:
-            self._queues.clear()
+            self._cached_lock_queues.clear()
             self._cached_revision = history.revision
-        if name not in self._queues:
-            self._queues[name] = read_queue(history, name)
-        return self._queues[name]
+        if name not in self._cached_lock_queues:
+            self._cached_lock_queues[name] = read_queue(history, name)
+        return self._cached_lock_queues[name]
 
-    def _wait(self, token: int, request: ClientRequest, keys: Prefixes) -> None:
-        self._waiting.wait(token, request, keys, self._replica.machine.revision)
-        self.listen()
+    def _wait_for_key_change(self, fencing_token: int, request: ClientRequest, keys: Prefixes) -> None:
+        self._waiting_requests.wait(fencing_token, request, keys, self._replica.machine.revision)
+        self.listen_for_entries()
         self.wake(request.deadline)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
@@ -109,21 +111,21 @@ class LockService(Service):
         This node may be partitioned, and the cluster could grant the lock to a client that is never notified.
         """
         if not self._replica.role.leader_id:
-            for _, request in self._waiting.pop_matching(lambda _: True):
+            for _, request in self._waiting_requests.pop_matching(lambda _: True):
                 self._replica.reject(
                     request,
                     Uncertain("this node lost contact with the leader: request the lock from another node"),
                 )
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        self._queues.clear()
+        self._cached_lock_queues.clear()
         self.wake()
 
     def tick(self, now: int) -> None:
         """Re-evaluate the waiters whose queue has changed, and respond to those whose wait time has expired."""
-        for token, request in self._waiting.pop_changed(self._replica.machine.history):
-            self._respond_or_wait(token, request)
-        for token, request in self._waiting.pop_overdue(now):
-            self._respond_or_wait(token, request, can_wait=False)
-        self.listen(len(self._waiting) > 0)
-        self.wake(self._waiting.deadline)
+        for fencing_token, request in self._waiting_requests.pop_changed(self._replica.machine.history):
+            self._respond_or_wait(fencing_token, request)
+        for fencing_token, request in self._waiting_requests.pop_overdue(now):
+            self._respond_or_wait(fencing_token, request, can_wait=False)
+        self.listen_for_entries(len(self._waiting_requests) > 0)
+        self.wake(self._waiting_requests.deadline)

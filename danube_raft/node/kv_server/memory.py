@@ -20,7 +20,7 @@ from danube_raft.kv.machine import Machine
 
 SHRINK_FACTOR = 4
 """The state has shrunk when it is this many times smaller than its peak."""
-RELEASE_MIN_BYTES = 8 * MIB
+MIN_SHRINK_BYTES_FOR_RELEASE = 8 * MIB
 """Memory is released only after the state has shrunk by at least this much."""
 RELEASE_MAX_STATE_BYTES = 128 * MIB
 """A larger state releases no memory, because the node serves no requests while it copies its hash tables."""
@@ -29,10 +29,10 @@ _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 class ShrinkDetector:
-    """Tracks the peak size of a state. A decrease of less than `min_bytes` is ignored."""
+    """Tracks the peak size of a state. A decrease of less than `min_shrink_bytes` is ignored."""
 
-    def __init__(self, min_bytes: int) -> None:
-        self._min_bytes = min_bytes
+    def __init__(self, min_shrink_bytes: int) -> None:
+        self._min_shrink_bytes = min_shrink_bytes
         self._peak_bytes = 0
         self.has_shrunk = False
         """Whether the state has shrunk at any time since the last reset."""
@@ -44,7 +44,7 @@ class ShrinkDetector:
     def observe(self, before_bytes: int, after_bytes: int) -> None:
         """Record a decrease of the size. Every peak precedes a decrease."""
         self._peak_bytes = max(self._peak_bytes, before_bytes)
-        if after_bytes * SHRINK_FACTOR <= self._peak_bytes and self._peak_bytes - after_bytes >= self._min_bytes:
+        if after_bytes * SHRINK_FACTOR <= self._peak_bytes and self._peak_bytes - after_bytes >= self._min_shrink_bytes:
             self.has_shrunk = True
 
 
@@ -52,7 +52,7 @@ class MemoryRelease:
     """Decides when to release memory, and releases it."""
 
     def __init__(self) -> None:
-        self._shrink_detector = ShrinkDetector(RELEASE_MIN_BYTES)
+        self._shrink_detector = ShrinkDetector(MIN_SHRINK_BYTES_FOR_RELEASE)
 
     def is_due(self, machine: Machine, before_bytes: int) -> bool:
         """Whether to call `release`. Call this after each compaction, with the previous size of the history."""

@@ -3,8 +3,8 @@
 - session: this node must have applied the last revision that the client has seen. The request carries that revision
   and the cluster ID.
 - linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is
-  applied. If no reply arrives within `READ_RETRY_MS`, the round's reads join a new round with a new ID, so a late reply
-  to the old round is never mistaken for a reply to the new round.
+  applied. If no reply arrives within `READ_INDEX_RETRY_MS`, the round's reads join a new round with a new ID, so a late
+  reply to the old round is never mistaken for a reply to the new round.
 - stale: served immediately.
 
 The number of pending reads is bounded, and each read gets a response by its deadline.
@@ -34,20 +34,23 @@ from danube_raft.wire.local import ReadIndex, ReadReady
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 
-READ_RETRY_MS = 200
+READ_INDEX_RETRY_MS = 200
 
 ReadBarrier = tuple[int, int]
 """The (revision, round ID) that a read waits for. A component that is 0 does not apply."""
-_REVISION: Final = 0
-_ROUND_ID: Final = 1
+_BARRIER_REVISION: Final = 0
+_BARRIER_ROUND_ID: Final = 1
 
 ReadHandler = Callable[[ClientRequest, int], None]
-"""Serves a request at the given time and reports its cost to `spend`. An error that it raises becomes the response."""
+"""Serves a request at the given time and reports its cost to `spend_budget`.
 
-Query = Callable[[ClientRequest], tuple[WireArray, int]]
+An error that it raises becomes the response.
+"""
+
+QueryHandler = Callable[[ClientRequest], tuple[WireArray, int]]
 """Serves a read of the state outside the key space. Returns the result, and the number of items that it has visited."""
 
-REQUEST_WORK = 20
+WORK_UNITS_PER_REQUEST = 20
 """Fixed cost of a request, in keys visited."""
 
 
@@ -57,11 +60,11 @@ class ReadQueue(Service):
     def __init__(self, replica: Replica) -> None:
         config = replica.config
         self._replica = replica
-        self._budget = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
-        self._work_left, self._bytes_left = self._budget
+        self._budget_per_iteration = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
+        self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         """The remaining budget. The last request of an iteration may exceed it."""
-        self._budget_iteration = 0
-        self._waiting: dict[str | bytes, deque[tuple[ClientRequest, ReadHandler]]] = {}
+        self._last_refill_iteration = 0
+        self._requests_by_owner: dict[str | bytes, deque[tuple[ClientRequest, ReadHandler]]] = {}
         """Queued requests by owner, in round-robin order."""
         self._closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
@@ -70,92 +73,92 @@ class ReadQueue(Service):
         """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
-        return [request for requests in self._waiting.values() for request, _ in requests]
+        return [request for requests in self._requests_by_owner.values() for request, _ in requests]
 
-    def spend(self, work_units: int, size: int) -> None:
+    def spend_budget(self, work_units: int, size: int) -> None:
         """Charge a request to the budget: `work_units` keys or events visited, and `size` response bytes."""
-        self._work_left -= work_units + REQUEST_WORK
-        self._bytes_left -= size
+        self._work_budget_left -= work_units + WORK_UNITS_PER_REQUEST
+        self._response_budget_bytes -= size
 
     def _is_budget_spent(self) -> bool:
-        if self._budget_iteration != self._replica.iterations:
-            self._budget_iteration = self._replica.iterations
-            self._work_left, self._bytes_left = self._budget
-        return self._work_left <= 0 or self._bytes_left <= 0
+        if self._last_refill_iteration != self._replica.iterations:
+            self._last_refill_iteration = self._replica.iterations
+            self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
+        return self._work_budget_left <= 0 or self._response_budget_bytes <= 0
 
-    def serve(self, request: ClientRequest, read: ReadHandler, now: int) -> None:
-        """Serve or queue a new request. Raises Overloaded, and any error of `read`."""
-        if self._waiting or self._is_budget_spent():
+    def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
+        """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
+        if self._requests_by_owner or self._is_budget_spent():
             self.quota.check(request)
-            self.add(request, read)
+            self.add(request, read_handler)
         else:
-            read(request, now)
+            read_handler(request, now)
 
-    def resume(self, request: ClientRequest, read: ReadHandler, now: int) -> None:
+    def resume(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Like `serve`, for a request that has already passed the quota check. An error becomes its response."""
-        if self._waiting or self._is_budget_spent():
-            self.add(request, read)
+        if self._requests_by_owner or self._is_budget_spent():
+            self.add(request, read_handler)
             return
         try:
-            read(request, now)
+            read_handler(request, now)
         except DanubeRaftError as error:
             self._replica.reject(request, error)
 
-    def add(self, request: ClientRequest, read: ReadHandler) -> None:
+    def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
         """Queue a request without a quota check. It is served in this iteration if the budget allows."""
         self._closed_connections.discard(request.envelope[0])
-        self._waiting.setdefault(request.owner, deque()).append((request, read))
+        self._requests_by_owner.setdefault(request.owner, deque()).append((request, read_handler))
         self.waiting_commands += 1
         self.waiting_bytes += request.size
         self.wake()
 
     def tick(self, now: int) -> None:
-        while self._waiting and not self._is_budget_spent():
-            request, read = self._pop_next()
+        while self._requests_by_owner and not self._is_budget_spent():
+            request, read_handler = self._pop_next()
             if request.envelope[0] in self._closed_connections:
                 continue
             try:
-                read(request, now)
+                read_handler(request, now)
             except DanubeRaftError as error:
                 self._replica.reject(request, error)
-        if self._waiting:
+        if self._requests_by_owner:
             self.wake()
         else:
             self._closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
         """Drop the queued requests of a closed connection."""
-        if self._waiting:
+        if self._requests_by_owner:
             self._closed_connections.add(identity)
 
     def _pop_next(self) -> tuple[ClientRequest, ReadHandler]:
-        owner = next(iter(self._waiting))
-        requests = self._waiting.pop(owner)
-        request, read = requests.popleft()
+        owner = next(iter(self._requests_by_owner))
+        requests = self._requests_by_owner.pop(owner)
+        request, read_handler = requests.popleft()
         if requests:
             # Move this owner to the back of the queue.
-            self._waiting[owner] = requests
+            self._requests_by_owner[owner] = requests
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self.quota.invalidate()
-        return request, read
+        self.quota.invalidate_owner_usage()
+        return request, read_handler
 
 
 class ReadService(Service):
     """Holds each read until its consistency level is satisfied, then serves it."""
 
-    def __init__(self, replica: Replica, queue: ReadQueue, queries: Mapping[str, Query]) -> None:
+    def __init__(self, replica: Replica, read_queue: ReadQueue, query_handlers: Mapping[str, QueryHandler]) -> None:
         config = replica.config
-        self._queries = queries
+        self._query_handlers = query_handlers
         self.operations = {op: self.read for op, operation in OPERATIONS.items() if operation.kind == READ}
         self.messages = {ReadReady: self._on_read_ready}
         self._replica = replica
-        self._queue = queue
-        self._bounds = pages.PageLimits(config.page_max_records, config.page_max_bytes)
-        self._waiting: PendingRequests[ReadBarrier] = PendingRequests(queue.quota)
+        self._read_queue = read_queue
+        self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
+        self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.quota)
         self._next_round_id = 1
         """ID of the unsent round, which new reads join."""
-        self._unsent_reads = 0
+        self._unsent_round_read_count = 0
         """Number of reads that have joined the unsent round."""
         self._rounds_in_flight: dict[int, int] = {}
         """Retry time of each round that has no reply yet."""
@@ -164,24 +167,24 @@ class ReadService(Service):
 
     def read(self, request: ClientRequest, now: int) -> None:
         """Serve or queue a read. Raises an error if the read is rejected."""
-        level = request.fields[CONSISTENCY]
-        if level == LINEARIZABLE:
-            self._waiting.add((0, self._next_round_id), request)
-            self._unsent_reads += 1
+        consistency_level = request.fields[CONSISTENCY]
+        if consistency_level == LINEARIZABLE:
+            self._pending_reads.add((0, self._next_round_id), request)
+            self._unsent_round_read_count += 1
             self.wake()
             return
         min_revision = request.fields[MIN_REVISION]
         seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
-        if seen_revision and level != STALE and seen_revision > self._replica.machine.revision:
-            self._waiting.add((seen_revision, 0), request)
+        if seen_revision and consistency_level != STALE and seen_revision > self._replica.machine.revision:
+            self._pending_reads.add((seen_revision, 0), request)
             self.wake()
             return
-        self._queue.serve(request, self._serve_read, now)
+        self._read_queue.serve(request, self._serve_read, now)
 
     # ---------------------------------------------------------------- rounds
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
-        """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_RETRY_MS`."""
+        """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_INDEX_RETRY_MS`."""
         if reply.index >= 0 and self._rounds_in_flight.pop(reply.id, None) is not None:
             self._confirmed_rounds[reply.id] = (reply.index, now)
             self.wake()
@@ -198,34 +201,34 @@ class ReadService(Service):
             del self._rounds_in_flight[round_id]
 
         def move_to_next_round(barrier: ReadBarrier) -> ReadBarrier:
-            if barrier[_ROUND_ID] not in rounds:
+            if barrier[_BARRIER_ROUND_ID] not in rounds:
                 return barrier
-            self._unsent_reads += 1
+            self._unsent_round_read_count += 1
             return 0, self._next_round_id
 
-        self._waiting.replace_keys(move_to_next_round)
+        self._pending_reads.replace_keys(move_to_next_round)
 
-    def _send_round(self, now: int) -> None:
-        self._rounds_in_flight[self._next_round_id] = now + READ_RETRY_MS
+    def _send_read_index(self, now: int) -> None:
+        self._rounds_in_flight[self._next_round_id] = now + READ_INDEX_RETRY_MS
         self._replica.send(ReadIndex(self._next_round_id))
         self._next_round_id += 1
-        self._unsent_reads = 0
+        self._unsent_round_read_count = 0
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
     def tick(self, now: int) -> None:
         """Fail overdue reads, serve ready reads, and send the next round if any reads have joined it."""
-        for barrier, request in self._waiting.pop_overdue(now):
+        for barrier, request in self._pending_reads.pop_overdue(now):
             self._fail_overdue(barrier, request, now)
         lost_rounds = {round_id for round_id, retry_at in self._rounds_in_flight.items() if now >= retry_at}
         if lost_rounds:
             self._retry_rounds(lost_rounds)
         self._serve_ready_reads(now)
-        if self._unsent_reads:
-            self._send_round(now)
-        self.listen(len(self._waiting) > 0)
-        self.wake(min([self._waiting.deadline, *self._rounds_in_flight.values()]))
+        if self._unsent_round_read_count:
+            self._send_read_index(now)
+        self.listen_for_entries(len(self._pending_reads) > 0)
+        self.wake(min([self._pending_reads.deadline, *self._rounds_in_flight.values()]))
 
     def _serve_ready_reads(self, now: int) -> None:
         machine = self._replica.machine
@@ -234,8 +237,8 @@ class ReadService(Service):
         }
         ready_rounds.add(0)
         revision, slow_log = machine.revision, self._replica.slow_log
-        for (_, round_id), request in self._waiting.pop_matching(
-            lambda barrier: barrier[_REVISION] <= revision and barrier[_ROUND_ID] in ready_rounds
+        for (_, round_id), request in self._pending_reads.pop_matching(
+            lambda barrier: barrier[_BARRIER_REVISION] <= revision and barrier[_BARRIER_ROUND_ID] in ready_rounds
         ):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 stages = (
@@ -244,7 +247,7 @@ class ReadService(Service):
                     else ((STAGE_REVISION, now),)
                 )
                 slow_log.record(request.fields[OP], request.arrived_at, now, stages)
-            self._queue.resume(request, self._serve_read, now)
+            self._read_queue.resume(request, self._serve_read, now)
         for round_id in ready_rounds - {0}:
             del self._confirmed_rounds[round_id]
 
@@ -262,7 +265,7 @@ class ReadService(Service):
             error = NoLeader(
                 "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
-            self._unsent_reads -= round_id == self._next_round_id
+            self._unsent_round_read_count -= round_id == self._next_round_id
         self._replica.slow_log.observe_single_stage(request.fields, request.deadline, now, stage)
         self._replica.reject(request, error)
 
@@ -270,26 +273,26 @@ class ReadService(Service):
         """Serve a read from the current state. Raises Timeout, and any error of the read."""
         if now >= request.deadline:
             raise Timeout("the read timed out in the queue behind other reads; retry shortly")
-        if request.fields[OP] in self._queries:
-            fields, work_units = self._queries[request.fields[OP]](request)
-            self._queue.spend(work_units, 0)
+        if request.fields[OP] in self._query_handlers:
+            fields, work_units = self._query_handlers[request.fields[OP]](request)
+            self._read_queue.spend_budget(work_units, 0)
             self._replica.respond(request, fields)
             return
         try:
-            fields, visited_keys, size, continuation = pages.execute_read(
-                self._replica.machine.history, request.fields, self._bounds
+            fields, visited_keys, response_bytes, continue_token = pages.execute_read(
+                self._replica.machine.history, request.fields, self._page_limits
             )
         except DanubeRaftError:
             if request.fields[OP] == "read_txn":
                 # Its last step may have failed after the others did all the permitted work.
-                self._queue.spend(MAX_READ_RECORDS, 0)
+                self._read_queue.spend_budget(MAX_READ_RECORDS, 0)
             raise
-        self._queue.spend(visited_keys, size)
-        if continuation is None:
+        self._read_queue.spend_budget(visited_keys, response_bytes)
+        if continue_token is None:
             self._replica.respond(request, fields)
         else:
-            continued_request = request._replace(fields=pages.with_continue_token(request.fields, continuation))
-            self._queue.add(continued_request, self._serve_read)
+            continued_request = request._replace(fields=pages.with_continue_token(request.fields, continue_token))
+            self._read_queue.add(continued_request, self._serve_read)
 
     def report(self) -> KvStatus:
-        return {"reads_pending": len(self._waiting) + self._queue.waiting_commands}
+        return {"reads_pending": len(self._pending_reads) + self._read_queue.waiting_commands}

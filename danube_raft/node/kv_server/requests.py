@@ -15,7 +15,7 @@ import msgpack
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
 from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
-from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
+from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request, parse_operation
@@ -57,7 +57,7 @@ class ClientRequest(NamedTuple):
         return self.key or self.envelope[0]
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> RequestOrigin:
         """The parts of the request that `Usage` needs."""
         return self.envelope, self.key, self.descriptor, self.fields
 
@@ -98,23 +98,23 @@ class BodySplitter:
             return "empty"
         unpacker = self._unpacker
         body_offset = unpacker.tell()
-        end = 0
+        request_end = 0
         try:
             unpacker.feed(body)
-            while end < len(body):
+            while request_end < len(body):
                 if len(requests) == self._max_requests:
                     return f"over the limit of {self._max_requests} requests per body"
                 request = unpacker.unpack()
-                start, end = end, unpacker.tell() - body_offset
+                request_start, request_end = request_end, unpacker.tell() - body_offset
                 if not is_request(request):
                     return "not an array that starts with version, op and request ID"
-                requests.append((request, end - start))
+                requests.append((request, request_end - request_start))
         except (ValueError, msgpack.UnpackException, msgpack.BufferFull) as error:
             return f"not valid MessagePack ({type(error).__name__})"
         return ""
 
 
-BODY_BYTES = 1 << 20
+BODY_FLUSH_THRESHOLD_BYTES = 1 << 20
 """A body is closed when it reaches this size, so it exceeds the size by at most its last response."""
 
 _FRAME_REPLY_HEADER = bytes([0x90 | (R_RESULT + 4)])
@@ -133,9 +133,9 @@ def _is_backup_lease_conflict(envelope: Envelope, status: int) -> bool:
 class Replies:
     """Collects the responses of one event-loop iteration, to send each connection as few messages as possible.
 
-    Responses for a connection are concatenated in order into one body. A body is closed at `BODY_BYTES`, so that
-    clients accept it. Watch frames arrive already encoded, once for all receivers. Each response carries the node ID,
-    its term and the store revision (see `wire/client.py` for the layout).
+    Responses for a connection are concatenated in order into one body. A body is closed at
+    `BODY_FLUSH_THRESHOLD_BYTES`, so that clients accept it. Watch frames arrive already encoded, once for all
+    receivers. Each response carries the node ID, its term and the store revision (see `wire/client.py` for the layout).
     """
 
     def __init__(self, cluster_id: int, node_id: int) -> None:
@@ -148,7 +148,7 @@ class Replies:
         """Error responses by error name."""
         self.usage: Usage | None = None
         """Set while usage statistics are being collected."""
-        self._unsent: dict[Envelope, list[bytes]] = {}
+        self._unsent_by_envelope: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
     def add(
@@ -169,26 +169,28 @@ class Replies:
         if is_error:
             self.errors[code_name(BY_CODE.get(status, DanubeRaftError))] += 1
         usage = self.usage
-        if usage is not None and ((weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_BYTES):
+        if usage is not None and (
+            (sample_weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_MESSAGE_BYTES
+        ):
             if request is None:
-                usage.count_frame(envelope, request_id, len(reply), weight, is_error)
+                usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error)
             else:
-                usage.count_response(request.origin, request.arrived_at, len(reply), weight, is_error)
-        unsent = self._unsent.get(envelope)
-        if unsent is None:
-            self._unsent[envelope] = [reply]
+                usage.count_response(request.origin, request.arrived_at, len(reply), sample_weight, is_error)
+        unsent_replies = self._unsent_by_envelope.get(envelope)
+        if unsent_replies is None:
+            self._unsent_by_envelope[envelope] = [reply]
         else:
-            unsent.append(reply)
+            unsent_replies.append(reply)
 
     def add_frame(self, envelope: Envelope, request_id: int, revision: int, frame: bytes) -> None:
         """Add a watch frame. `frame` is the concatenation of its four encoded result fields."""
-        head = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
+        reply_header = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
         self.frames += 1
-        reply = _FRAME_REPLY_HEADER + self._pack(head)[1:] + frame
+        reply = _FRAME_REPLY_HEADER + self._pack(reply_header)[1:] + frame
         usage = self.usage
-        if usage is not None and ((weight := next(usage.response_weights)) or len(reply) >= LARGE_BYTES):
-            usage.count_frame(envelope, request_id, len(reply), weight, False)
-        self._unsent.setdefault(envelope, []).append(reply)
+        if usage is not None and ((sample_weight := next(usage.response_weights)) or len(reply) >= LARGE_MESSAGE_BYTES):
+            usage.count_frame(envelope, request_id, len(reply), sample_weight, False)
+        self._unsent_by_envelope.setdefault(envelope, []).append(reply)
 
     def add_error(
         self,
@@ -202,21 +204,21 @@ class Replies:
 
     def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
-        for envelope, replies in self._unsent.items():
+        for envelope, replies in self._unsent_by_envelope.items():
             self.count += len(replies)
-            parts: list[bytes] = []
+            body_parts: list[bytes] = []
             size = 0
             for reply in replies:
-                parts.append(reply)
+                body_parts.append(reply)
                 size += len(reply)
-                if size >= BODY_BYTES:
-                    outbox.append((CLIENTS, (envelope, b"".join(parts))))
+                if size >= BODY_FLUSH_THRESHOLD_BYTES:
+                    outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
                     self.sent_bytes += size
-                    parts, size = [], 0
-            if parts:
+                    body_parts, size = [], 0
+            if body_parts:
                 self.sent_bytes += size
-                outbox.append((CLIENTS, (envelope, b"".join(parts))))
-        self._unsent.clear()
+                outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
+        self._unsent_by_envelope.clear()
 
 
 STAGE_LEADER = "waiting for a leader to accept the proposal"
@@ -238,7 +240,7 @@ class SlowRequestLog:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.threshold_ms = config.slow_request_ms or NEVER
-        self.log_limit = LogRateLimiter(log, "slow request: %d more were not logged")
+        self.log_rate_limiter = LogRateLimiter(log, "slow request: %d more were not logged")
         self.total = 0
 
     def is_slow(self, duration_ms: int) -> bool:
@@ -252,15 +254,15 @@ class SlowRequestLog:
         """Record the completion of a request. `stages` lists its (stage, end time) pairs in order."""
         config = self._config
         timeout_ms = request[TIMEOUT_MS]
-        allowed_ms = config.request_timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
-        arrived_at = deadline - allowed_ms
+        effective_timeout_ms = config.request_timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
+        arrived_at = deadline - effective_timeout_ms
         if self.is_slow(now - arrived_at):
             self.record(str(request[OP]), arrived_at, now, stages)
 
     def record(self, op: str, arrived_at: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
         """Count and log a slow request that arrived at `arrived_at`."""
         self.total += 1
-        if not self.log_limit.should_log(now):
+        if not self.log_rate_limiter.should_log(now):
             return
         stage_ms: dict[str, int] = {}
         stage_start = arrived_at

@@ -5,8 +5,8 @@ handles, and overrides the hooks that it needs. `handler.py` calls these hooks t
 
 **An idle service costs nothing.** Its `tick` runs only after it has called `wake`, which it does when a request, a
 message or an applied entry creates work, and at the end of each `tick` for its next timer. `entry_applied` is called
-only for services that have called `listen`. An event-loop iteration therefore touches one timer table and the services
-that have work.
+only for services that have called `listen_for_entries`. An event-loop iteration therefore touches one timer table and
+the services that have work.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import KvStatus
 
 
-class Pacer:
+class ProposalPacer:
     """Rate-limits expensive commands: after each one, pause for twice the time that it took to be applied locally.
 
     The pause lets slower nodes finish too, because their clients are blocked until they have applied the command.
@@ -87,7 +87,7 @@ class Service:
         if wake_at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
             timers[self] = wake_at
 
-    def listen(self, enabled: bool = True) -> None:
+    def listen_for_entries(self, enabled: bool = True) -> None:
         """Enable or disable calls to `entry_applied` for subsequent entries."""
         if enabled:
             self._replica.listeners[self] = None
@@ -182,7 +182,7 @@ class RequestQueue(Protocol):
         """Return all pending requests."""
 
 
-SMALL_REQUEST_BYTES = 4_096
+MAX_QUOTA_EXEMPT_REQUEST_BYTES = 4_096
 """An owner with no pending request may always queue one up to this size. Such requests exceed the limits by at most one
 per connection."""
 
@@ -191,18 +191,18 @@ class Quota:
     """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
     While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore kept only
-    above that level, and callers may skip `check` below it. `full_message` is the error message, with a placeholder for
-    the number of pending requests.
+    above that level, and callers may skip `check` below it. `overloaded_message` is the error message, with a
+    placeholder for the number of pending requests.
     """
 
-    def __init__(self, config: Config, full_message: str, *queues: RequestQueue) -> None:
+    def __init__(self, config: Config, overloaded_message: str, *queues: RequestQueue) -> None:
         self.queues = list(queues)
-        self._full_message = full_message
+        self._overloaded_message = overloaded_message
         self._max_commands = config.waiting_max_commands
         self._max_bytes = config.waiting_max_bytes
-        self.share_commands = self._max_commands // OWNER_SHARE_DIVISOR
+        self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
         """One owner's share in requests. `bytes` is its share in bytes."""
-        self.share_bytes = self._max_bytes // OWNER_SHARE_DIVISOR
+        self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
         self._usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
         """Request count and bytes per owner, or None while they are not tracked."""
 
@@ -213,38 +213,38 @@ class Quota:
             count += queue.waiting_commands
             size += queue.waiting_bytes
         if self._usage_by_owner is None:
-            if self._fits_share(count, size):
+            if self._fits_owner_limit(count, size):
                 return
             self._usage_by_owner = {}
-            for pending in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
-                self._charge_owner(self._usage_by_owner, pending)
-        owner_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
+            for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
+                self._charge_owner(self._usage_by_owner, pending_request)
+        owner_request_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the quota together, so an owner's first request is still admitted if it is small.
         is_full = count >= self._max_commands or size > self._max_bytes
-        if is_full and (owner_count or request.size > SMALL_REQUEST_BYTES):
-            raise Overloaded(self._full_message.format(count))
+        if is_full and (owner_request_count or request.size > MAX_QUOTA_EXEMPT_REQUEST_BYTES):
+            raise Overloaded(self._overloaded_message.format(count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
-        if owner_count and not self._fits_share(owner_count, owner_bytes + request.size):
-            raise Overloaded(self._full_message.format(f"{owner_count} of your"))
+        if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
+            raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
         if reserve:
             self._charge_owner(self._usage_by_owner, request)
 
-    def _fits_share(self, count: int, size: int) -> bool:
-        return count < self.share_commands and size <= self.share_bytes
+    def _fits_owner_limit(self, count: int, size: int) -> bool:
+        return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
 
     @staticmethod
     def _charge_owner(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
         count, size = usage_by_owner.get(request.owner, (0, 0))
         usage_by_owner[request.owner] = (count + 1, size + request.size)
 
-    def invalidate(self) -> None:
+    def invalidate_owner_usage(self) -> None:
         """Invalidate the per-owner counts after requests have left a queue."""
         self._usage_by_owner = None
 
 
 K = TypeVar("K")
 
-HEAP_SLACK = 64
+HEAP_SLACK_ENTRIES = 64
 """The deadline heap is rebuilt when it has more entries than twice the pending requests plus this number."""
 
 
@@ -257,7 +257,7 @@ class PendingRequests(Generic[K]):
         self.waiting_commands = self.waiting_bytes = 0
         self._requests: dict[int, tuple[K, ClientRequest]] = {}
         """Requests by ticket, in arrival order."""
-        self._deadlines: list[tuple[int, int]] = []
+        self._deadline_heap: list[tuple[int, int]] = []
         """A heap of (deadline, ticket). Entries of removed requests are discarded lazily."""
         self._last_ticket = 0
 
@@ -274,11 +274,11 @@ class PendingRequests(Generic[K]):
         self.waiting_bytes += request.size
         self._last_ticket += 1
         self._requests[self._last_ticket] = (key, request)
-        if len(self._deadlines) > 2 * len(self._requests) + HEAP_SLACK:
-            self._deadlines = [(pending.deadline, ticket) for ticket, (_, pending) in self._requests.items()]
-            heapq.heapify(self._deadlines)
+        if len(self._deadline_heap) > 2 * len(self._requests) + HEAP_SLACK_ENTRIES:
+            self._deadline_heap = [(pending.deadline, ticket) for ticket, (_, pending) in self._requests.items()]
+            heapq.heapify(self._deadline_heap)
         else:
-            heapq.heappush(self._deadlines, (request.deadline, self._last_ticket))
+            heapq.heappush(self._deadline_heap, (request.deadline, self._last_ticket))
 
     def pop_matching(self, predicate: Callable[[K], bool]) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose key is ready."""
@@ -289,14 +289,14 @@ class PendingRequests(Generic[K]):
         key, request = self._requests.pop(ticket)
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self._quota.invalidate()
+        self._quota.invalidate_owner_usage()
         return key, request
 
     def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose deadline has passed."""
         overdue = []
-        while self._deadlines and self._deadlines[0][0] <= now:
-            _, ticket = heapq.heappop(self._deadlines)
+        while self._deadline_heap and self._deadline_heap[0][0] <= now:
+            _, ticket = heapq.heappop(self._deadline_heap)
             if ticket in self._requests:
                 overdue.append(self._pop(ticket))
         return overdue
@@ -312,6 +312,6 @@ class PendingRequests(Generic[K]):
     @property
     def deadline(self) -> int:
         """The earliest deadline, or NEVER if no request is pending."""
-        while self._deadlines and self._deadlines[0][1] not in self._requests:
-            heapq.heappop(self._deadlines)
-        return self._deadlines[0][0] if self._deadlines else NEVER
+        while self._deadline_heap and self._deadline_heap[0][1] not in self._requests:
+            heapq.heappop(self._deadline_heap)
+        return self._deadline_heap[0][0] if self._deadline_heap else NEVER

@@ -53,28 +53,28 @@ class SnapshotFiles:
         self.store = store
         self.read_only = read_only
         self._counters = counters
-        self._progress = progress
+        self._report_load_status = progress
         self.report_progress = partial(progress, "")
         """Called repeatedly while many entries are being applied."""
         self.on_state_loaded = on_state_loaded
-        self._candidates: list[SnapshotMeta] = []
-        self._retained: tuple[SnapshotMeta, ...] = ()
+        self._load_candidates: list[SnapshotMeta] = []
+        self._retained_snapshots: tuple[SnapshotMeta, ...] = ()
         """The retained snapshots, newest first."""
-        self._newer_format_name = ""
+        self._newer_format_file_name = ""
         """Name of the newest snapshot that only a later release can read."""
-        self._unreadable_name = ""
+        self._unreadable_file_name = ""
         """Name of the newest snapshot that could not be read because of an I/O error."""
         self._diverged_index = 0
 
     @property
     def newest(self) -> SnapshotMeta | None:
         """The snapshot that a restart would load."""
-        return self._retained[0] if self._retained else None
+        return self._retained_snapshots[0] if self._retained_snapshots else None
 
     @property
-    def next_index(self) -> int:
+    def min_next_snapshot_index(self) -> int:
         """The first index at which another snapshot is useful."""
-        return self._retained[0].index + 1 if self._retained else 1
+        return self._retained_snapshots[0].index + 1 if self._retained_snapshots else 1
 
     def open(self) -> None:
         """Find the snapshots in the directory. Raises DiskFailed."""
@@ -86,12 +86,14 @@ class SnapshotFiles:
         listing = self.store.list_snapshots()
         for name, error in listing.skipped:
             self._record_skipped(name, error)
-        self._candidates = list(listing.candidates)
+        self._load_candidates = list(listing.candidates)
 
     def describe_candidates(self) -> SnapshotsFound:
         """The snapshots from which consensus may choose."""
-        points = tuple((meta.index, meta.term) for meta in self._candidates)
-        return SnapshotsFound(points, self._newer_format_name, self._unreadable_name, self._diverged_index)
+        index_term_pairs = tuple((meta.index, meta.term) for meta in self._load_candidates)
+        return SnapshotsFound(
+            index_term_pairs, self._newer_format_file_name, self._unreadable_file_name, self._diverged_index
+        )
 
     def load(self, index: int, term: int) -> Machine | None:
         """Load the snapshot that consensus has chosen. Index 0 returns an empty state.
@@ -99,18 +101,18 @@ class SnapshotFiles:
         Returns None if the snapshot is unusable, in which case consensus must choose again.
         """
         if index == 0:
-            self._log_rejected(self._candidates)
+            self._log_rejected(self._load_candidates)
             return Machine()
         position = self.describe_candidates().points.index((index, term))
-        meta = self._candidates[position]
+        meta = self._load_candidates[position]
         try:
             machine = self._read(meta)
         except (Corrupt, NewerFormat, DiskFailed) as error:
-            del self._candidates[position]
+            del self._load_candidates[position]
             self._record_skipped(meta.name, error)
             return None
-        self._log_rejected(self._candidates[:position])
-        self._retained = (meta,)
+        self._log_rejected(self._load_candidates[:position])
+        self._retained_snapshots = (meta,)
         return machine
 
     def install(self, index: int, term: int) -> Machine:
@@ -141,22 +143,22 @@ class SnapshotFiles:
 
     def find_retained(self, index: int, term: int) -> SnapshotMeta | None:
         """Return the snapshot at (index, term) if it is one of the retained snapshots."""
-        return next((meta for meta in self._retained if (meta.index, meta.term) == (index, term)), None)
+        return next((meta for meta in self._retained_snapshots if (meta.index, meta.term) == (index, term)), None)
 
     def mark_unusable(self, meta: SnapshotMeta) -> None:
         """Stop retaining a snapshot that was deleted as corrupt or cannot be read."""
-        self._retained = tuple(retained for retained in self._retained if retained != meta)
+        self._retained_snapshots = tuple(retained for retained in self._retained_snapshots if retained != meta)
 
     def add(self, meta: SnapshotMeta) -> None:
         """Retain a new snapshot and its predecessor."""
-        if self._retained:
-            self._retain_only((meta, self._retained[0]))
+        if self._retained_snapshots:
+            self._retain_only((meta, self._retained_snapshots[0]))
         else:
             # An older file may be the last intact snapshot, so nothing is deleted until there are two new snapshots.
-            self._retained = (meta,)
+            self._retained_snapshots = (meta,)
 
     def _retain_only(self, snapshots: tuple[SnapshotMeta, ...]) -> None:
-        self._retained = snapshots
+        self._retained_snapshots = snapshots
         try:
             self.store.delete_before(snapshots[-1])
         except DiskFailed as error:
@@ -165,8 +167,8 @@ class SnapshotFiles:
 
     def delete_old(self) -> None:
         """Delete old snapshots from the child process that has just written one. Logs nothing. Raises DiskFailed."""
-        if self._retained:
-            self.store.delete_before(self._retained[0])
+        if self._retained_snapshots:
+            self.store.delete_before(self._retained_snapshots[0])
 
     def _read(self, meta: SnapshotMeta) -> Machine:
         machine = restore(self._read_with_progress(meta), self._report_build_progress)
@@ -176,12 +178,12 @@ class SnapshotFiles:
         return machine
 
     def _report_build_progress(self, percent: int) -> None:
-        self._progress(f"building the state from the snapshot: {percent} %")
+        self._report_load_status(f"building the state from the snapshot: {percent} %")
 
     def _read_with_progress(self, meta: SnapshotMeta) -> Iterator[bytes]:
         size = 0
         for frame in self.store.read(meta):
-            self._progress(f"reading the snapshot: {size // MIB} of {meta.size // MIB} MiB")
+            self._report_load_status(f"reading the snapshot: {size // MIB} of {meta.size // MIB} MiB")
             size += len(frame)
             yield frame
 
@@ -192,9 +194,9 @@ class SnapshotFiles:
 
     def _record_skipped(self, name: str, error: Fatal) -> None:
         if isinstance(error, NewerFormat):
-            self._newer_format_name = max(self._newer_format_name, name)
+            self._newer_format_file_name = max(self._newer_format_file_name, name)
         elif isinstance(error, DiskFailed):
-            self._unreadable_name = max(self._unreadable_name, name)
+            self._unreadable_file_name = max(self._unreadable_file_name, name)
         else:
             self._counters["snapshots_damaged"] += 1
         log.warning("snapshot %s cannot be used: %s", name, error.message)

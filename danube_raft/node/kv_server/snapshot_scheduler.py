@@ -55,12 +55,12 @@ from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
 from danube_raft.wire.status import KvStatus
 
-SNAPSHOT_CHILD = b"dr-snapshot"
-CHECK_CHILD = b"dr-check"
+SNAPSHOT_PROCESS_NAME = b"dr-snapshot"
+VERIFY_PROCESS_NAME = b"dr-check"
 
 BACKOFF_FACTOR = 2
 BACKOFF_MIN_MS = 2_000
-ESTIMATE_MIN_MS = 500
+ESTIMATED_BASE_DURATION_MS = 500
 ESTIMATE_BYTES_PER_MS = 32 << 10
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -77,7 +77,7 @@ def backoff_ms(duration_ms: int, max_ms: int) -> int:
 
 def estimate_duration_ms(state_bytes: int) -> int:
     """Estimate the duration of a snapshot before one has been measured. All members compute the same estimate."""
-    return ESTIMATE_MIN_MS + state_bytes // ESTIMATE_BYTES_PER_MS
+    return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATE_BYTES_PER_MS
 
 
 def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> JobSteps:
@@ -87,8 +87,8 @@ def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> Jo
     """
     index, term = machine.applied_index, machine.applied_term
     chunks = encode(machine)
-    chain = yield
-    writer = files.store.writer(index, term, chain)
+    chain_hash = yield
+    writer = files.store.writer(index, term, chain_hash)
     try:
         for chunk in chunks:
             writer.write(chunk)
@@ -129,7 +129,7 @@ class SnapshotService(Service):
     def __init__(
         self,
         replica: Replica,
-        queue: ReadQueue,
+        read_queue: ReadQueue,
         files: SnapshotFiles,
         start_job: StartJob,
         replace_state: Callable[[Machine, int], None],
@@ -137,33 +137,33 @@ class SnapshotService(Service):
     ) -> None:
         self.operations = {
             **route(SnapshotTakeOp, self._serve_snapshot_take),
-            "snapshot_chunk": lambda request, now: queue.serve(request, self._serve_snapshot_chunk, now),
+            "snapshot_chunk": lambda request, now: read_queue.serve(request, self._serve_snapshot_chunk, now),
         }
         self.messages = {
             local.LoadSnapshot: self._load,
             local.SnapshotInstalled: self._install,
             local.RequestSnapshot: self._on_snapshot_request,
-            local.CheckSnapshot: self._start_check,
+            local.CheckSnapshot: self._start_verification,
             Chain: self._on_chain_hash,
         }
         self.files = files
         self._replica = replica
-        self._queue = queue
+        self._read_queue = read_queue
         self._replace_state = replace_state
         self._is_caught_up = is_caught_up
-        self._worker = JobRunner(start_job, replica.config.snapshot_max_ms)
-        self._in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
+        self._job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
+        self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
-        self.wake_at_bytes = NEVER
+        self.wake_at_applied_bytes = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
-        self._baseline_bytes = 0
+        self._applied_bytes_at_last_snapshot = 0
         """Value of `Replica.applied_bytes` from which log growth counts towards the next snapshot."""
         self._shrink_detector = ShrinkDetector(replica.config.snapshot_log_bytes)
-        self._last_due_at = 0
+        self._last_snapshot_due_at = 0
         self._backoff_ms = replica.config.snapshot_backoff_max_ms
-        self._paused_until = 0
+        self._failure_backoff_until = 0
         """End of the backoff after a failure."""
-        self._due_at = NEVER
+        self._snapshot_due_at = NEVER
         self._durations = Histogram()
         self._taken_count = self._failed_count = 0
 
@@ -193,9 +193,9 @@ class SnapshotService(Service):
 
     def _finish_load(self, machine: Machine, now: int) -> None:
         """Reset the schedule after loading `machine`, and report the snapshot and the applied index to consensus."""
-        self._worker.abandon(now)
-        self._baseline_bytes, self._due_at = self._replica.applied_bytes, NEVER
-        self._last_due_at = now
+        self._job_runner.abandon(now)
+        self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, NEVER
+        self._last_snapshot_due_at = now
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
         meta = self.files.newest
         if meta is not None:
@@ -216,12 +216,12 @@ class SnapshotService(Service):
     @property
     def is_busy(self) -> bool:
         """Whether a snapshot is being written or verified."""
-        return self._worker.is_busy
+        return self._job_runner.is_busy
 
     def request_snapshot(self, now: int) -> None:
         """Take a snapshot as soon as no job is running and the failure backoff has elapsed."""
-        self._due_at = max(now, self._paused_until)
-        self.wake(self._due_at)
+        self._snapshot_due_at = max(now, self._failure_backoff_until)
+        self.wake(self._snapshot_due_at)
 
     def _on_snapshot_request(self, message: local.RequestSnapshot, now: int) -> None:
         """Take a snapshot that covers `message.index` for a follower without a state, unless one exists.
@@ -231,61 +231,65 @@ class SnapshotService(Service):
         if self.is_busy:
             return
         newest = self.files.newest
-        exists = newest is not None and newest.index >= message.index
-        if not exists and self._replica.machine.applied_index >= message.index:
+        has_covering_snapshot = newest is not None and newest.index >= message.index
+        if not has_covering_snapshot and self._replica.machine.applied_index >= message.index:
             self.request_snapshot(now)
 
-    def _start_check(self, check: local.CheckSnapshot, now: int) -> None:
+    def _start_verification(self, message: local.CheckSnapshot, now: int) -> None:
         """Verify a snapshot. This is skipped while a new snapshot is written, because consensus sends that one next."""
-        meta = self.files.find_retained(check.index, check.term)
+        meta = self.files.find_retained(message.index, message.term)
         if meta is None:
-            self._replica.send(SnapshotUnusable(check.index, check.term))
+            self._replica.send(SnapshotUnusable(message.index, message.term))
         elif not self.is_busy:
             job_function = partial(check_snapshot, self.files, meta)
-            self._worker.start(CHECK_CHILD, job_function, partial(self._on_check_done, meta), now)
-            self._worker.send_input(b"begin")
+            self._job_runner.start(VERIFY_PROCESS_NAME, job_function, partial(self._on_verification_done, meta), now)
+            self._job_runner.send_input(b"begin")
             self.wake()
 
     def _on_chain_hash(self, message: Chain, now: int) -> None:  # noqa: ARG002
         """Pass the chain hash to the snapshot job that is waiting for it."""
-        if message.index == self._in_progress.index:
-            assert message.term == self._in_progress.term, "an applied entry is committed, so its term cannot change"
-            self._worker.send_input(message.chain)
+        if message.index == self._snapshot_in_progress.index:
+            assert message.term == self._snapshot_in_progress.term, (
+                "an applied entry is committed, so its term cannot change"
+            )
+            self._job_runner.send_input(message.chain)
 
     # ---------------------------------------------------------------- scheduling
 
     def tick(self, now: int) -> None:
         """Poll the background job, or start a snapshot if one is due."""
-        self.wake_at_bytes = NEVER
-        self._worker.tick(now)
+        self.wake_at_applied_bytes = NEVER
+        self._job_runner.tick(now)
         if not self.is_busy:
             self._start_if_due(now)
         if self.is_busy:
-            self.wake(self._worker.poll_at)
+            self.wake(self._job_runner.poll_at)
         else:
-            self.wake(self._due_at)
+            self.wake(self._snapshot_due_at)
             if self._is_snapshot_needed:
                 self.wake(self._backoff_ends_at)
             else:
-                self.wake_at_bytes = self._threshold_bytes
+                self.wake_at_applied_bytes = self._applied_bytes_threshold
 
     def _start_if_due(self, now: int) -> None:
         machine = self._replica.machine
         if self._is_snapshot_needed and now >= self._backoff_ends_at:
-            self._baseline_bytes = self._replica.applied_bytes
+            self._applied_bytes_at_last_snapshot = self._replica.applied_bytes
             self._shrink_detector.reset()
-            self._last_due_at = now
-            self._due_at = min(self._due_at, now + self._stagger_delay_ms(machine))
-        if now < self._due_at:
+            self._last_snapshot_due_at = now
+            self._snapshot_due_at = min(self._snapshot_due_at, now + self._stagger_delay_ms(machine))
+        if now < self._snapshot_due_at:
             return
-        self._due_at = NEVER
+        self._snapshot_due_at = NEVER
         index, term = machine.applied_index, machine.applied_term
-        if self.files.read_only or index < self.files.next_index:
+        if self.files.read_only or index < self.files.min_next_snapshot_index:
             return
-        self._in_progress = _build_snapshot_done(
+        self._snapshot_in_progress = _build_snapshot_done(
             SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
         )
-        self._worker.start(SNAPSHOT_CHILD, partial(write_snapshot, self.files, machine), self._on_write_done, now)
+        self._job_runner.start(
+            SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self.files, machine), self._on_write_done, now
+        )
         self._replica.send(GetChain(index))
 
     def _set_backoff(self, duration_ms: int) -> None:
@@ -293,17 +297,17 @@ class SnapshotService(Service):
 
     @property
     def _backoff_ends_at(self) -> int:
-        return max(self._last_due_at + self._backoff_ms, self._paused_until)
+        return max(self._last_snapshot_due_at + self._backoff_ms, self._failure_backoff_until)
 
     @property
-    def _threshold_bytes(self) -> int:
+    def _applied_bytes_threshold(self) -> int:
         newest = self.files.newest
         size = 0 if newest is None else newest.size
-        return self._baseline_bytes + max(self._replica.config.snapshot_log_bytes, size)
+        return self._applied_bytes_at_last_snapshot + max(self._replica.config.snapshot_log_bytes, size)
 
     @property
     def _is_snapshot_needed(self) -> bool:
-        return self._replica.applied_bytes >= self._threshold_bytes or self._shrink_detector.has_shrunk
+        return self._replica.applied_bytes >= self._applied_bytes_threshold or self._shrink_detector.has_shrunk
 
     def _stagger_delay_ms(self, machine: Machine) -> int:
         """Return this node's stagger delay: the time that the preceding members need for their snapshots."""
@@ -312,13 +316,13 @@ class SnapshotService(Service):
         members = sorted(member.node_id for member in unpack_configuration(machine.configuration).members)
         if self._replica.identity.node_id not in members:
             return 0
-        slot_ms = min(estimate_duration_ms(machine.state_bytes), self._backoff_ms // len(members))
-        return members.index(self._replica.identity.node_id) * slot_ms
+        delay_per_member_ms = min(estimate_duration_ms(machine.state_bytes), self._backoff_ms // len(members))
+        return members.index(self._replica.identity.node_id) * delay_per_member_ms
 
     # ---------------------------------------------------------------- results
 
     def _on_write_done(self, outcome: Outcome, now: int) -> None:
-        snapshot = self._in_progress
+        snapshot = self._snapshot_in_progress
         if isinstance(outcome, JobFailure):
             try:
                 self.files.store.discard(snapshot.index, snapshot.term)
@@ -327,10 +331,10 @@ class SnapshotService(Service):
                 log.warning("failed to delete an incomplete snapshot: %s", error.message)
             if outcome is not ABANDONED:
                 self._failed_count += 1
-                self._due_at = self._paused_until = now + self._replica.config.snapshot_backoff_max_ms
+                self._snapshot_due_at = self._failure_backoff_until = now + self._replica.config.snapshot_backoff_max_ms
                 log.warning("failed to take a snapshot at index %d: %s", snapshot.index, outcome.reason)
         else:
-            duration_ms = now - self._worker.started_at
+            duration_ms = now - self._job_runner.started_at
             self._taken_count += 1
             self._durations.observe(duration_ms * 1_000_000)
             self._set_backoff(duration_ms)
@@ -338,7 +342,7 @@ class SnapshotService(Service):
             self.files.add(meta)
             self._replica.send(_build_snapshot_done(meta, snapshot.stamp_ms, snapshot.configuration))
 
-    def _on_check_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
+    def _on_verification_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
         if outcome == b"":
             log.warning(
                 "the snapshot at index %d is intact, although it could not be sent or was rejected: check the disks of "
@@ -354,17 +358,17 @@ class SnapshotService(Service):
                 self._replica.counters["snapshots_damaged"] += 1
             self.files.mark_unusable(meta)
             self._replica.send(SnapshotUnusable(meta.index, meta.term))
-            self._due_at = max(now, self._paused_until)
+            self._snapshot_due_at = max(now, self._failure_backoff_until)
 
     def close(self) -> None:
-        self._worker.abandon(0)
+        self._job_runner.abandon(0)
 
     def report(self) -> KvStatus:
         newest = self.files.newest
         return {
             "snapshot_index": 0 if newest is None else newest.index,
             "snapshot_bytes": 0 if newest is None else newest.size,
-            "snapshot_pid": self._worker.pid,
+            "snapshot_pid": self._job_runner.pid,
             "snapshots_taken": self._taken_count,
             "snapshots_failed": self._failed_count,
             "snapshot_seconds": self._durations.report(),
@@ -411,7 +415,7 @@ class SnapshotService(Service):
             newest = self.files.newest
             if newest is not None and (newest.index, newest.term) == (op.index, op.term):
                 raise
-        self._queue.spend(0, len(chunk or b""))
+        self._read_queue.spend_budget(0, len(chunk or b""))
         self._replica.respond(request, SnapshotChunkResult(chunk))
 
 

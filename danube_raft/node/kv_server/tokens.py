@@ -34,32 +34,33 @@ class Tokens:
             [b""] if keys is None else [derive_secret(key.secret, SIGNING_KEY_LABEL) for key in keys.cluster]
         )
         """The first key signs. During a rotation of the cluster key, both keys are accepted."""
-        self._login_by_token: dict[bytes, str] = {}
+        self._login_key_by_token: dict[bytes, str] = {}
 
     def issue(self, name: str, account: Account) -> bytes:
         """Return the token of a user who has a password."""
         return self._sign_token(name, account, self._signing_keys[0])
 
     def _sign_token(self, name: str, account: Account, signing_key: bytes) -> bytes:
-        login = login_key(name, account).removeprefix(LOGIN_KEY_PREFIX)
+        login_id = login_key(name, account).removeprefix(LOGIN_KEY_PREFIX)
         payload = b"%d %b" % (self._cluster_id, account.secret)
-        return f"{login}.{hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()}".encode()
+        return f"{login_id}.{hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()}".encode()
 
     def verify(self, token: bytes, users: Users) -> str:
         """Return the login key that a token authenticates. For an invalid token, the result belongs to no user."""
-        login = self._login_by_token.get(token)
-        if login is not None:
-            return login
-        login = LOGIN_KEY_PREFIX + token.partition(b".")[0].decode(errors="replace")
-        key_owner = users.by_key.get(login)
+        token_login_key = self._login_key_by_token.get(token)
+        if token_login_key is not None:
+            return token_login_key
+        token_login_key = LOGIN_KEY_PREFIX + token.partition(b".")[0].decode(errors="replace")
+        key_owner = users.by_key.get(token_login_key)
         if key_owner is None:
             return LOGIN_KEY_PREFIX
         account = users.accounts.by_name[key_owner.user]
         if not any(
-            hmac.compare_digest(token, self._sign_token(key_owner.user, account, key)) for key in self._signing_keys
+            hmac.compare_digest(token, self._sign_token(key_owner.user, account, signing_key))
+            for signing_key in self._signing_keys
         ):
             return LOGIN_KEY_PREFIX
-        if len(self._login_by_token) >= MAX_CACHED_TOKENS:
-            self._login_by_token.clear()
-        self._login_by_token[token] = login
-        return login
+        if len(self._login_key_by_token) >= MAX_CACHED_TOKENS:
+            self._login_key_by_token.clear()
+        self._login_key_by_token[token] = token_login_key
+        return token_login_key

@@ -3,9 +3,9 @@
 - Statistics are collected only while a client polls them (`admin.py`). Otherwise they add no cost to a request.
 - A report covers the current and the previous window, that is, the last five to ten seconds.
 - Every table is bounded. Overflow is counted under a shorter prefix or in a catch-all row, so totals stay correct.
-- Counts are exact up to `EXACT_PER_PERIOD` requests per second. Above that rate, they are estimated from a random
-  sample (`sample_weights`). Requests and responses are sampled independently, so nothing is stored for a request in
-  flight.
+- Counts are exact up to `EXACT_MESSAGES_PER_PERIOD` requests per second. Above that rate, they are estimated from a
+  random sample (`sample_weights`). Requests and responses are sampled independently, so nothing is stored for a request
+  in flight.
 - Errors and large messages are always counted, because a sample would miss them when they are rare.
 - The slowest requests are chosen from the responses that were counted.
 """
@@ -29,28 +29,30 @@ from danube_raft.wire.transactions import ReadTxnOp, TxnOp, parse_step
 from danube_raft.wire.watch_operations import WatchOp, WatchPollOp
 
 WINDOW_MS = 5_000
-ROWS_MAX = 500
+MAX_TABLE_ROWS = 500
 """Row limit of each table. The same number of extra rows is available for hosts and for top-level prefixes."""
 REPORTED_ROWS = 100
 """A report contains this many top rows by each of requests, bytes and watches."""
-CONNECTIONS_MAX = 20_000
-PERIOD_MS = 1_000
+MAX_CACHED_SENDERS = 20_000
+SAMPLING_PERIOD_MS = 1_000
 """Sampling restarts after this time, so that the counts become exact again when the load drops."""
-EXACT_PER_PERIOD = 20
+EXACT_MESSAGES_PER_PERIOD = 20
 """Number of messages that are counted exactly at the start of a period."""
-WEIGHT_MAX = 64
+MAX_SAMPLE_WEIGHT = 64
 """At high rates, one in this many messages is sampled."""
-LARGE_BYTES = 16 << 10
+LARGE_MESSAGE_BYTES = 16 << 10
 """A request or response of at least this size is always counted."""
-SLOWEST_COUNT = 10
-KEY_CHARS = 200
+MAX_SLOWEST_REQUESTS = 10
+MAX_KEY_CHARS = 200
 """Keys and prefixes are truncated to this length."""
 OTHERS_ROW: Final = "(others)"
-NO_KEY: Final = "(no key)"
-ALL_KEYS: Final = "(all keys)"
+NO_KEY_ROW: Final = "(no key)"
+ALL_KEYS_ROW: Final = "(all keys)"
 
 COLUMN_COUNT: Final = 6
-REQUESTS, WRITES, ERRORS, RECEIVED_BYTES, SENT_BYTES, WATCHES = range(COLUMN_COUNT)
+REQUESTS_COLUMN, WRITES_COLUMN, ERRORS_COLUMN, RECEIVED_BYTES_COLUMN, SENT_BYTES_COLUMN, WATCHES_COLUMN = range(
+    COLUMN_COUNT
+)
 
 _WRITE_OPERATIONS: Final = frozenset(op for op, declaration in OPERATIONS.items() if declaration.kind == WRITE)
 _KEY_ARGUMENTS: Final = ("key", "prefix", "path", "start", "counter")
@@ -62,7 +64,7 @@ _BLOCKING_OPERATIONS: Final = (
 _MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))
 
 Row = list[int]
-Origin = tuple[Envelope, str, int, Request]
+RequestOrigin = tuple[Envelope, str, int, Request]
 """A request with its source: the envelope, the sender's public key, the file descriptor, and the request's fields."""
 
 
@@ -79,16 +81,16 @@ class Sender(NamedTuple):
 def sample_weights(random: Random) -> Iterator[int]:
     """Yield a weight for each message of a period: how many messages it represents, or 0 if it is not sampled.
 
-    The messages are split into consecutive blocks, which grow from 1 to `WEIGHT_MAX` messages. One message of each
-    block is chosen at random and gets the block's size as its weight (stratified sampling). Every message therefore has
-    an expected weight of 1, whatever the order of the requests. A fixed stride would always hit, or always miss, a
-    client that sends every n-th request.
+    The messages are split into consecutive blocks, which grow from 1 to `MAX_SAMPLE_WEIGHT` messages. One message of
+    each block is chosen at random and gets the block's size as its weight (stratified sampling). Every message
+    therefore has an expected weight of 1, whatever the order of the requests. A fixed stride would always hit, or
+    always miss, a client that sends every n-th request.
     """
 
     def blocks() -> Iterator[list[int]]:
         message_count = 0
         while True:
-            size = min(1 + message_count // EXACT_PER_PERIOD, WEIGHT_MAX)
+            size = min(1 + message_count // EXACT_MESSAGES_PER_PERIOD, MAX_SAMPLE_WEIGHT)
             block = [0] * size
             block[int(random.random() * size)] = size
             message_count += size
@@ -113,9 +115,9 @@ def request_key(request: Request) -> str:
     key: str | bytes | None
     match op:
         case RangeOp():
-            key = op.prefix or op.start or ALL_KEYS
+            key = op.prefix or op.start or ALL_KEYS_ROW
         case WatchOp() | WatchPollOp():
-            key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS
+            key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS_ROW
         case LockOp():
             key = op.name
         case AllocateIdOp():
@@ -125,19 +127,19 @@ def request_key(request: Request) -> str:
             key = next((step_key for step_key in step_keys if step_key is not None), "")
         case _:
             key = _first_key(op)
-            key = "" if key is None else key or ALL_KEYS
-    return key[:KEY_CHARS] if isinstance(key, str) else bytes(key)[:KEY_CHARS].decode(errors="backslashreplace")
+            key = "" if key is None else key or ALL_KEYS_ROW
+    return key[:MAX_KEY_CHARS] if isinstance(key, str) else bytes(key)[:MAX_KEY_CHARS].decode(errors="backslashreplace")
 
 
-def _key_prefix(key: str, *, is_nested: bool) -> str:
-    """Return the first path segment of a key, or the first two if `is_nested`, including the trailing slash.
+def _key_prefix(key: str, *, include_second_segment: bool) -> str:
+    """Return the first path segment of a key, or the first two if `include_second_segment`, with the trailing slash.
 
     A key without such a slash is returned whole.
     """
     end = key.find("/", 1) + 1
     if not end:
         return key
-    return key[: (is_nested and key.find("/", end) + 1) or end]
+    return key[: (include_second_segment and key.find("/", end) + 1) or end]
 
 
 class _Window:
@@ -147,26 +149,26 @@ class _Window:
         self.started_at = started_at
         self.clients: dict[Sender, Row] = {}
         self.prefixes: dict[str, Row] = {}
-        self.slowest: list[tuple[int, str, str, Sender]] = []
+        self.slowest_requests: list[tuple[int, str, str, Sender]] = []
         """A heap of (duration in ms, operation, key, sender)."""
 
     def client_row(self, sender: Sender) -> Row:
         row = self.clients.get(sender)
         if row is None:
-            if len(self.clients) >= ROWS_MAX:
+            if len(self.clients) >= MAX_TABLE_ROWS:
                 sender = sender._replace(port=0)
-                if len(self.clients) >= 2 * ROWS_MAX and sender not in self.clients:
+                if len(self.clients) >= 2 * MAX_TABLE_ROWS and sender not in self.clients:
                     sender = Sender(OTHERS_ROW, 0, "", False)
             row = self.clients.setdefault(sender, [0] * COLUMN_COUNT)
         return row
 
     def prefix_row(self, key: str) -> Row:
-        prefix = _key_prefix(key, is_nested=True) or NO_KEY
+        prefix = _key_prefix(key, include_second_segment=True) or NO_KEY_ROW
         row = self.prefixes.get(prefix)
         if row is None:
-            if len(self.prefixes) >= ROWS_MAX:
-                prefix = _key_prefix(key, is_nested=False) or NO_KEY
-                if len(self.prefixes) >= 2 * ROWS_MAX and prefix not in self.prefixes:
+            if len(self.prefixes) >= MAX_TABLE_ROWS:
+                prefix = _key_prefix(key, include_second_segment=False) or NO_KEY_ROW
+                if len(self.prefixes) >= 2 * MAX_TABLE_ROWS and prefix not in self.prefixes:
                     prefix = OTHERS_ROW
             row = self.prefixes.setdefault(prefix, [0] * COLUMN_COUNT)
         return row
@@ -176,8 +178,8 @@ class Usage:
     """Collects load statistics, starting at `now`.
 
     `peer_address` returns the remote host and port of a file descriptor, and `user_name` the user of a public key.
-    `is_trusted` returns whether a key's owner may send requests on behalf of another host. `find_watch` returns the
-    request that opened a watch.
+    `can_forward_client_host` returns whether a key's owner may send requests on behalf of another host. `find_watch`
+    returns the request that opened a watch.
 
     The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the
     messages that have a weight, are large or are errors, because a method call for every message would cost too much.
@@ -189,137 +191,142 @@ class Usage:
         self,
         peer_address: Callable[[int], tuple[str, int]],
         user_name: Callable[[str], str],
-        is_trusted: Callable[[str], bool],
-        find_watch: Callable[[Envelope, int], Origin | None],
+        can_forward_client_host: Callable[[str], bool],
+        find_watch: Callable[[Envelope, int], RequestOrigin | None],
         now: int,
     ) -> None:
         self._peer_address = peer_address
         self._user_name = user_name
-        self._is_trusted = is_trusted
+        self._can_forward_client_host = can_forward_client_host
         self._find_watch = find_watch
         self._window, self._previous_window = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
-        self._unranked_requests: list[tuple[int, str, str, Sender]] = []
+        self._slowest_candidates: list[tuple[int, str, str, Sender]] = []
         """The arrival time, operation, key and sender of each request whose response was counted in this iteration."""
         self._random = Random(now)  # noqa: S311 -- sampling needs no secrecy
         """Seeded from the handler's clock, so that simulated runs are reproducible."""
-        self._start_period(now)
+        self._start_sampling_period(now)
 
-    def _start_period(self, now: int) -> None:
-        self._period_ends_at = now + PERIOD_MS
+    def _start_sampling_period(self, now: int) -> None:
+        self._period_ends_at = now + SAMPLING_PERIOD_MS
         self.request_weights = sample_weights(self._random)
         self.response_weights = sample_weights(self._random)
 
-    def count_request(self, origin: Origin, size: int, weight: int) -> None:
+    def count_request(self, origin: RequestOrigin, size: int, sample_weight: int) -> None:
         """Count a request of `size` bytes that is sampled with this weight, or is large."""
-        envelope, key, descriptor, request = origin
+        envelope, key, socket_fd, request = origin
         op = request[OP]
         if op in _MONITORING_OPERATIONS:
             return
-        if size >= LARGE_BYTES:
-            weight = 1
-        sender = self._identify_sender(envelope, key, descriptor)
+        if size >= LARGE_MESSAGE_BYTES:
+            sample_weight = 1
+        sender = self._identify_sender(envelope, key, socket_fd)
         for row in (self._window.client_row(sender), self._window.prefix_row(request_key(request))):
-            row[REQUESTS] += weight
-            row[WRITES] += weight * (op in _WRITE_OPERATIONS)
-            row[RECEIVED_BYTES] += weight * size
+            row[REQUESTS_COLUMN] += sample_weight
+            row[WRITES_COLUMN] += sample_weight * (op in _WRITE_OPERATIONS)
+            row[RECEIVED_BYTES_COLUMN] += sample_weight * size
 
-    def _identify_sender(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
-        cached = self._senders.get(hash(envelope))
-        if cached is not None:
-            return cached
-        if len(self._senders) >= CONNECTIONS_MAX:
+    def _identify_sender(self, envelope: Envelope, key: str, socket_fd: int) -> Sender:
+        cached_sender = self._senders.get(hash(envelope))
+        if cached_sender is not None:
+            return cached_sender
+        if len(self._senders) >= MAX_CACHED_SENDERS:
             self._senders.clear()
-        host, port = self._peer_address(descriptor)
+        host, port = self._peer_address(socket_fd)
         _, forwarded_host = unpack_caller(envelope)
-        if forwarded_host and not self._is_trusted(key):
+        if forwarded_host and not self._can_forward_client_host(key):
             forwarded_host = b""
         if forwarded_host:
-            host, port = forwarded_host[:KEY_CHARS].decode(errors="replace"), 0
+            host, port = forwarded_host[:MAX_KEY_CHARS].decode(errors="replace"), 0
         sender = self._senders[hash(envelope)] = Sender(host, port, self._user_name(key), bool(forwarded_host))
         return sender
 
-    def count_response(self, origin: Origin, arrived_at: int, size: int, weight: int, is_error: bool) -> None:
+    def count_response(
+        self, origin: RequestOrigin, arrived_at: int, size: int, sample_weight: int, is_error: bool
+    ) -> None:
         """Count a response of `size` bytes that is sampled with this weight, is large, or is an error."""
-        envelope, key, descriptor, request = origin
+        envelope, key, socket_fd, request = origin
         op = request[OP]
         if op in _MONITORING_OPERATIONS:
             return
-        if is_error or size >= LARGE_BYTES:
-            weight = 1
-        sender, target_key = self._identify_sender(envelope, key, descriptor), request_key(request)
+        if is_error or size >= LARGE_MESSAGE_BYTES:
+            sample_weight = 1
+        sender, target_key = self._identify_sender(envelope, key, socket_fd), request_key(request)
         for row in (self._window.client_row(sender), self._window.prefix_row(target_key)):
-            row[SENT_BYTES] += weight * size
-            row[ERRORS] += is_error
+            row[SENT_BYTES_COLUMN] += sample_weight * size
+            row[ERRORS_COLUMN] += is_error
         if op not in _BLOCKING_OPERATIONS:
-            self._unranked_requests.append((arrived_at, op, target_key, sender))
+            self._slowest_candidates.append((arrived_at, op, target_key, sender))
 
-    def count_frame(self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool) -> None:
+    def count_frame(self, envelope: Envelope, request_id: int, size: int, sample_weight: int, is_error: bool) -> None:
         """Like `count_response`, for a watch frame or another response that is sent without its request at hand."""
         watch = self._find_watch(envelope, request_id)
         if watch is not None:
-            self.count_response(watch, 0, size, weight, is_error)
+            self.count_response(watch, 0, size, sample_weight, is_error)
         elif is_error and (sender := self._senders.get(hash(envelope))) is not None:
             row = self._window.client_row(sender)
-            row[SENT_BYTES] += size
-            row[ERRORS] += 1
+            row[SENT_BYTES_COLUMN] += size
+            row[ERRORS_COLUMN] += 1
 
     def tick(self, now: int) -> None:
         """Rotate periods and windows, and rank the responses that are sent in this event-loop iteration."""
         if now >= self._period_ends_at:
-            self._start_period(now)
+            self._start_sampling_period(now)
         if now - self._window.started_at >= WINDOW_MS:
             self._previous_window, self._window = self._window, _Window(now)
-        if self._unranked_requests:
+        if self._slowest_candidates:
             self._rank_slowest(now)
 
     def _rank_slowest(self, now: int) -> None:
-        slowest = self._window.slowest
-        for arrived_at, op, key, sender in self._unranked_requests:
-            if len(slowest) < SLOWEST_COUNT:
+        slowest = self._window.slowest_requests
+        for arrived_at, op, key, sender in self._slowest_candidates:
+            if len(slowest) < MAX_SLOWEST_REQUESTS:
                 heapq.heappush(slowest, (now - arrived_at, op, key, sender))
             elif now - arrived_at > slowest[0][0]:
                 heapq.heapreplace(slowest, (now - arrived_at, op, key, sender))
-        self._unranked_requests.clear()
+        self._slowest_candidates.clear()
 
-    def report(self, watches: Iterable[Origin], now: int) -> NodeUsage:
+    def report(self, watches: Iterable[RequestOrigin], now: int) -> NodeUsage:
         """Return the result of `usage`. `watches` contains the request of each open watch."""
-        total = _Window(self._previous_window.started_at)
+        merged_window = _Window(self._previous_window.started_at)
         for window in (self._previous_window, self._window):
             for sender, row in window.clients.items():
-                _add_row(total.client_row(sender), row)
+                _add_row(merged_window.client_row(sender), row)
             for prefix, row in window.prefixes.items():
-                _add_row(total.prefixes.setdefault(prefix, [0] * COLUMN_COUNT), row)
-        for envelope, key, descriptor, request in watches:
-            total.client_row(self._identify_sender(envelope, key, descriptor))[WATCHES] += 1
-            total.prefix_row(request_key(request))[WATCHES] += 1
-        slowest = heapq.nlargest(SLOWEST_COUNT, self._previous_window.slowest + self._window.slowest)
-        clients = _top_rows(total.clients, Sender(OTHERS_ROW, 0, "", False))
+                _add_row(merged_window.prefixes.setdefault(prefix, [0] * COLUMN_COUNT), row)
+        for envelope, key, socket_fd, request in watches:
+            merged_window.client_row(self._identify_sender(envelope, key, socket_fd))[WATCHES_COLUMN] += 1
+            merged_window.prefix_row(request_key(request))[WATCHES_COLUMN] += 1
+        slowest = heapq.nlargest(
+            MAX_SLOWEST_REQUESTS, self._previous_window.slowest_requests + self._window.slowest_requests
+        )
+        clients = _top_rows(merged_window.clients, Sender(OTHERS_ROW, 0, "", False))
         return {
-            "window_ms": now - total.started_at,
-            "clients": [{**_identity(sender), **_counts(row)} for sender, row in clients.items()],
+            "window_ms": now - merged_window.started_at,
+            "clients": [{**_to_client_identity(sender), **_to_usage_counts(row)} for sender, row in clients.items()],
             "prefixes": [
-                {"prefix": prefix, **_counts(row)} for prefix, row in _top_rows(total.prefixes, OTHERS_ROW).items()
+                {"prefix": prefix, **_to_usage_counts(row)}
+                for prefix, row in _top_rows(merged_window.prefixes, OTHERS_ROW).items()
             ],
             "slowest": [
-                {"took_ms": duration_ms, "op": op, "key": key, **_identity(sender)}
+                {"took_ms": duration_ms, "op": op, "key": key, **_to_client_identity(sender)}
                 for duration_ms, op, key, sender in slowest
             ],
         }
 
 
-def _identity(sender: Sender) -> ClientIdentity:
+def _to_client_identity(sender: Sender) -> ClientIdentity:
     return {"host": sender.host, "port": sender.port, "user": sender.user, "is_etcd": sender.is_etcd}
 
 
-def _counts(row: Row) -> UsageCounts:
+def _to_usage_counts(row: Row) -> UsageCounts:
     return {
-        "requests": row[REQUESTS],
-        "writes": row[WRITES],
-        "errors": row[ERRORS],
-        "received_bytes": row[RECEIVED_BYTES],
-        "sent_bytes": row[SENT_BYTES],
-        "watches": row[WATCHES],
+        "requests": row[REQUESTS_COLUMN],
+        "writes": row[WRITES_COLUMN],
+        "errors": row[ERRORS_COLUMN],
+        "received_bytes": row[RECEIVED_BYTES_COLUMN],
+        "sent_bytes": row[SENT_BYTES_COLUMN],
+        "watches": row[WATCHES_COLUMN],
     }
 
 
@@ -331,9 +338,9 @@ def _add_row(row: Row, addend: Row) -> None:
 def _top_rows(rows: dict[Any, Row], overflow_name: Any) -> dict[Any, Row]:
     """Return the top rows, and the sum of the remaining rows under the name `overflow_name`."""
     top_names = set()
-    for columns in ((REQUESTS,), (RECEIVED_BYTES, SENT_BYTES), (WATCHES,)):
-        weights = {name: sum([row[column] for column in columns]) for name, row in rows.items()}
-        top_names.update(heapq.nlargest(REPORTED_ROWS, weights, key=weights.__getitem__))
+    for columns in ((REQUESTS_COLUMN,), (RECEIVED_BYTES_COLUMN, SENT_BYTES_COLUMN), (WATCHES_COLUMN,)):
+        column_totals = {name: sum([row[column] for column in columns]) for name, row in rows.items()}
+        top_names.update(heapq.nlargest(REPORTED_ROWS, column_totals, key=column_totals.__getitem__))
     top_rows: dict[Any, Row] = {}
     for name, row in rows.items():
         _add_row(top_rows.setdefault(name if name in top_names else overflow_name, [0] * COLUMN_COUNT), row)

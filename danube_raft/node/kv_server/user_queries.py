@@ -13,7 +13,7 @@ from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import User
 from danube_raft.node.handler import is_from_superuser
 from danube_raft.node.kv_server.access import Access
-from danube_raft.node.kv_server.reads import Query
+from danube_raft.node.kv_server.reads import QueryHandler
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.user_operations import (
@@ -25,7 +25,7 @@ from danube_raft.wire.user_operations import (
     UserLoginResult,
 )
 
-USER_WORK = 10
+WORK_UNITS_PER_USER = 10
 """The cost of listing one user, in keys that a read visits."""
 
 
@@ -33,7 +33,7 @@ class UserQueries:
     """Serves `user_list`, `role_list` and `user_login`."""
 
     def __init__(self, replica: Replica, access: Access) -> None:
-        self.handlers: Mapping[str, Query] = {
+        self.handlers: Mapping[str, QueryHandler] = {
             "user_list": self._list_users,
             "role_list": self._list_roles,
             "user_login": self._login,
@@ -55,7 +55,7 @@ class UserQueries:
                     "roles": account.roles,
                     "has_password": bool(account.password_hash),
                 }
-        return UserListResult(listing), USER_WORK * len(listing)
+        return UserListResult(listing), WORK_UNITS_PER_USER * len(listing)
 
     def _list_roles(self, request: ClientRequest) -> tuple[RoleListResult, int]:
         roles, requested_name = self._replica.machine.users.accounts.roles, request.parse(RoleListOp).name

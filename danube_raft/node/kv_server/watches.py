@@ -36,7 +36,7 @@ from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Quota, Replica, Service, route
-from danube_raft.node.kv_server.usage import Origin
+from danube_raft.node.kv_server.usage import RequestOrigin
 from danube_raft.wire.client import FRAME_PROGRESS, REQUEST_ID, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
 from danube_raft.wire.limits import REQUEST_MS
@@ -57,7 +57,7 @@ from danube_raft.wire.watch_operations import (
     WatchRangeOp,
 )
 
-NOTIFY_RETRY_MS = 100
+OVERFLOW_ERROR_RETRY_MS = 100
 NO_REVISION = -1
 """A sentinel that is never a valid revision."""
 
@@ -89,18 +89,18 @@ def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOption
 @dataclass(slots=True)
 class _OpenWatch:
     request: ClientRequest
-    active_at: int
-    marked_revision: int
-    is_relayed: bool
+    last_keep_alive_at: int
+    progress_mark_revision: int
+    is_from_etcd_port: bool
     """Whether the etcd port opened the watch on behalf of one of its clients."""
-    is_mark_withheld: bool = False
+    is_progress_mark_withheld: bool = False
     """Whether a progress mark is being withheld until there is a leader."""
 
 
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(self, replica: Replica, queue: ReadQueue) -> None:
+    def __init__(self, replica: Replica, read_queue: ReadQueue) -> None:
         self.operations = {
             **route(WatchOp, self._open_watch),
             **route(WatchKeyOp, self._open_watch),
@@ -112,43 +112,43 @@ class WatchService(Service):
             "watch_positions": self._request_positions,
         }
         self._replica = replica
-        self._queue = queue
+        self._read_queue = read_queue
         self._config = replica.config
         self._replies = replica.replies
         self._watches = Watches(replica.machine.history)
         self._open_watches: dict[WatchKey, _OpenWatch] = {}
-        self._by_connection: dict[bytes, set[WatchKey]] = {}
+        self._watch_keys_by_connection: dict[bytes, set[WatchKey]] = {}
         self._overflowed_watches: dict[WatchKey, None] = {}
         """Watches that were closed because their send queue was full, and whose clients may not be notified yet."""
         self._replaying_watches: dict[WatchKey, int] = {}
         """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
-        self._position_requests: list[ClientRequest] = []
+        self._watch_position_requests: list[ClientRequest] = []
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
-        self._notified_watches: list[WatchKey] = []
-        self._notify_at = NEVER
+        self._watches_notified_of_overflow: list[WatchKey] = []
+        self._notify_overflow_at = NEVER
         self._polls: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} watch polls are already pending; retry shortly")
         )
         """Pending polls, each with the revision after which it waits for an event."""
         self._opened_count = 0
         self._delivered_revision = 0
-        self._users_change_count = 0
+        self._last_seen_users_change_count = 0
         """Value of `Users.change_count` when the permissions of all watches were last checked."""
         self._has_unsent_events = False
         """Whether a watch may have events to send even though the revision has not changed."""
-        self._check_at = NEVER
+        self._next_progress_check_at = NEVER
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)
-        self._delivered_revision = self._users_change_count = NO_REVISION
+        self._delivered_revision = self._last_seen_users_change_count = NO_REVISION
         self._has_unsent_events = bool(self._open_watches)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Send the withheld progress marks if there is a leader."""
         for key, watch in self._open_watches.items():
-            if watch.is_mark_withheld:
+            if watch.is_progress_mark_withheld:
                 self._send_progress_mark(key, watch)
 
     @property
@@ -160,7 +160,7 @@ class WatchService(Service):
         """Number of open watches and pending polls."""
         return len(self._open_watches) + len(self._polls)
 
-    def find_origin(self, envelope: Envelope, request_id: int) -> Origin | None:
+    def find_origin(self, envelope: Envelope, request_id: int) -> RequestOrigin | None:
         """Return the request that opened a watch, or None if there is no such watch."""
         watch = self._open_watches.get((envelope, request_id))
         return None if watch is None else watch.request.origin
@@ -176,23 +176,25 @@ class WatchService(Service):
         from_revision = op.from_revision
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
-        connection_watches = self._by_connection.get(connection, set())
+        connection_watches = self._watch_keys_by_connection.get(connection, set())
         if len(connection_watches) >= self._config.watches_per_connection_max:
             raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
         credit = min(op.credit_bytes, self._config.watch_credit_max_bytes)
-        is_relayed = any(unpack_caller(request.envelope))
-        if from_revision is not None and not is_relayed:
+        is_from_etcd_port = any(unpack_caller(request.envelope))
+        if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
         first_revision = self._watches.add(key, prefixes, from_revision, credit, event_options)
-        watch = self._open_watches[key] = _OpenWatch(request, now, min(first_revision - 1, self._revision), is_relayed)
-        if is_relayed and first_revision <= self._revision:
+        watch = self._open_watches[key] = _OpenWatch(
+            request, now, min(first_revision - 1, self._revision), is_from_etcd_port
+        )
+        if is_from_etcd_port and first_revision <= self._revision:
             self._replaying_watches[key] = self._revision
-        self._by_connection.setdefault(connection, connection_watches).add(key)
+        self._watch_keys_by_connection.setdefault(connection, connection_watches).add(key)
         self._opened_count += 1
         self._has_unsent_events = True
-        self.listen()
-        self._check_at = min(self._check_at, now + self._config.watch_progress_ms)
+        self.listen_for_entries()
+        self._next_progress_check_at = min(self._next_progress_check_at, now + self._config.watch_progress_ms)
         self.wake()
         self._send_progress_mark(key, watch)
 
@@ -200,13 +202,13 @@ class WatchService(Service):
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
-            watch.active_at = now
+            watch.last_keep_alive_at = now
             self._watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
             self._has_unsent_events = True
             self.wake()
 
     def _cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self._drop((request.envelope, op.watch))
+        self._drop_watch((request.envelope, op.watch))
         self._replica.respond(request, EmptyResult())
 
     def _request_progress(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
@@ -214,61 +216,61 @@ class WatchService(Service):
         watch = self._open_watches.get(key)
         if watch is None:
             raise InvalidArgument(f"there is no watch {op.watch} on this connection")
-        watch.active_at = now
+        watch.last_keep_alive_at = now
         self._send_progress_mark(key, watch)
 
     def _request_positions(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self._position_requests.append(request)
+        self._watch_position_requests.append(request)
         self.wake()
 
     def _respond_with_positions(self) -> None:
-        requests, self._position_requests = self._position_requests, []
+        requests, self._watch_position_requests = self._watch_position_requests, []
         for request in requests:
             watch_ids = request.parse(WatchPositionsOp).watches
             positions = [self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids]
             self._replica.respond(request, WatchPositionsResult(positions))
 
-    def _drop(self, key: WatchKey) -> None:
+    def _drop_watch(self, key: WatchKey) -> None:
         if self._open_watches.pop(key, None) is not None:
             self._watches.remove(key)
             self._replaying_watches.pop(key, None)
-            connection_watches = self._by_connection[_connection_id(key)]
+            connection_watches = self._watch_keys_by_connection[_connection_id(key)]
             connection_watches.discard(key)
             if not connection_watches:
-                del self._by_connection[_connection_id(key)]
+                del self._watch_keys_by_connection[_connection_id(key)]
             if not self._open_watches:
                 self.wake()
 
     def connection_closed(self, identity: bytes) -> None:
         """Close the watches of a closed connection."""
-        for key in list(self._by_connection.get(identity, ())):
-            self._drop(key)
+        for key in list(self._watch_keys_by_connection.get(identity, ())):
+            self._drop_watch(key)
         for key in [key for key in self._overflowed_watches if _connection_id(key) == identity]:
             del self._overflowed_watches[key]
         if not self._overflowed_watches:
-            self._notify_at = NEVER
+            self._notify_overflow_at = NEVER
 
     def connection_full(self, identity: bytes, now: int) -> None:
         """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
-        watch_keys = list(self._by_connection.get(identity, ()))
-        watch_keys += [key for key in self._notified_watches if _connection_id(key) == identity]
+        watch_keys = list(self._watch_keys_by_connection.get(identity, ()))
+        watch_keys += [key for key in self._watches_notified_of_overflow if _connection_id(key) == identity]
         for key in watch_keys:
-            self._drop(key)
+            self._drop_watch(key)
             self._overflowed_watches[key] = None
         if self._overflowed_watches:
-            self._notify_at = min(self._notify_at, now + NOTIFY_RETRY_MS)
-            self.wake(self._notify_at)
+            self._notify_overflow_at = min(self._notify_overflow_at, now + OVERFLOW_ERROR_RETRY_MS)
+            self.wake(self._notify_overflow_at)
 
     def _notify_overflowed(self, now: int) -> None:
         """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
-        self._notified_watches = []
-        if now >= self._notify_at:
+        self._watches_notified_of_overflow = []
+        if now >= self._notify_overflow_at:
             error = Overloaded(
                 "the watch was closed because the connection's send queue is full; resume it from its cursor"
             )
             for key in self._overflowed_watches:
                 self._replies.add_error(*key, self._revision, error)
-            self._notified_watches, self._overflowed_watches, self._notify_at = (
+            self._watches_notified_of_overflow, self._overflowed_watches, self._notify_overflow_at = (
                 list(self._overflowed_watches),
                 {},
                 NEVER,
@@ -278,7 +280,7 @@ class WatchService(Service):
 
     def _watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
-        self._queue.serve(request, partial(self._try_poll, op.after_revision), now)
+        self._read_queue.serve(request, partial(self._try_poll, op.after_revision), now)
 
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
@@ -286,13 +288,13 @@ class WatchService(Service):
         events, after_revision, has_more, work_units = poll(
             self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
         )
-        self._queue.spend(work_units, sum(map(event_bytes, events)))
+        self._read_queue.spend_budget(work_units, sum(map(event_bytes, events)))
         if events or has_more or now >= request.deadline:
             self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
             return
         self._replica.authorize(request)
         self._polls.wait(after_revision, request, selection.prefixes, self._revision)
-        self.listen()
+        self.listen_for_entries()
         self.wake(request.deadline)
 
     def _update_polls(self, now: int) -> None:
@@ -304,7 +306,7 @@ class WatchService(Service):
     def _retry_polls(self, polls: list[tuple[int, ClientRequest]], scanned_revision: int) -> None:
         """Queue polls that have no events up to the revision `scanned_revision`."""
         for after_revision, request in polls:
-            self._queue.add(request, partial(self._try_poll, max(after_revision, scanned_revision)))
+            self._read_queue.add(request, partial(self._try_poll, max(after_revision, scanned_revision)))
 
     # ---------------------------------------------------------------- sending
 
@@ -314,39 +316,43 @@ class WatchService(Service):
         self._respond_with_positions()
         if not self._open_watches:
             # Timers of closed watches must not wake the process.
-            self._check_at, self._has_unsent_events = NEVER, False
-        self.listen(self.count > 0)
+            self._next_progress_check_at, self._has_unsent_events = NEVER, False
+        self.listen_for_entries(self.count > 0)
         self._replica.timers[self] = NEVER
-        self.wake(0 if self._has_unsent_events else min(self._check_at, self._polls.deadline, self._notify_at))
-        if self._notified_watches:
+        self.wake(
+            0
+            if self._has_unsent_events
+            else min(self._next_progress_check_at, self._polls.deadline, self._notify_overflow_at)
+        )
+        if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
 
     def _deliver_events(self, now: int) -> None:
-        if self._replica.machine.users.change_count != self._users_change_count:
+        if self._replica.machine.users.change_count != self._last_seen_users_change_count:
             self._check_permissions()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
         if len(self._polls) and (has_new_revision or now >= self._polls.deadline):
             self._update_polls(now)
-        if self._overflowed_watches or self._notified_watches:
+        if self._overflowed_watches or self._watches_notified_of_overflow:
             self._notify_overflowed(now)
         if not self._open_watches:
             return
         if has_new_revision or self._has_unsent_events:
             self._send_frames()
-        if now >= self._check_at:
-            self._check_watches(now)
+        if now >= self._next_progress_check_at:
+            self._send_progress_and_close_idle(now)
 
     def _check_permissions(self) -> None:
         """After a change to users, close the watches and polls that are no longer permitted."""
-        self._users_change_count = self._replica.machine.users.change_count
+        self._last_seen_users_change_count = self._replica.machine.users.change_count
         for key, watch in list(self._open_watches.items()):
             try:
                 self._replica.authorize(watch.request)
             except DanubeRaftError as error:
                 self._replica.reject(watch.request, error)
-                self._drop(key)
+                self._drop_watch(key)
         # This checks the permissions before a poll waits again.
         self._retry_polls(self._polls.pop_matching(lambda _: True), self._polls.scanned_revision)
 
@@ -362,37 +368,37 @@ class WatchService(Service):
                 self._replies.add_frame(*_as_watch_key(key), revision, frame)
         for key in output.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
-            self._drop(_as_watch_key(key))
-        for watch_key in map(_as_watch_key, self._watches.advanced_keys):
+            self._drop_watch(_as_watch_key(key))
+        for watch_key in map(_as_watch_key, self._watches.advanced_watch_keys):
             opened_revision = self._replaying_watches.get(watch_key)
             if opened_revision is not None and (self._watches.progress_revision(watch_key) or 0) >= opened_revision:
                 del self._replaying_watches[watch_key]
                 self._send_progress_mark(watch_key, self._open_watches[watch_key])
         self._has_unsent_events = output.has_more
 
-    def _check_watches(self, now: int) -> None:
+    def _send_progress_and_close_idle(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
         idle_cutoff = now - self._config.watch_keep_alive_ms
         for key, watch in list(self._open_watches.items()):
-            if watch.active_at < idle_cutoff:
+            if watch.last_keep_alive_at < idle_cutoff:
                 error = Timeout(
                     f"the watch was closed because no credit or keep-alive arrived for "
                     f"{self._config.watch_keep_alive_ms} ms"
                 )
                 self._replies.add_error(*key, self._revision, error)
-                self._drop(key)
-            elif (self._watches.progress_revision(key) or 0) > watch.marked_revision:
+                self._drop_watch(key)
+            elif (self._watches.progress_revision(key) or 0) > watch.progress_mark_revision:
                 self._send_progress_mark(key, watch)
-        self._check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
+        self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
     def _send_progress_mark(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.is_mark_withheld = not (self._replica.role.leader_id or watch.is_relayed)
-        if not watch.is_mark_withheld:
-            watch.marked_revision = max(self._watches.progress_revision(key) or 0, watch.marked_revision)
+        watch.is_progress_mark_withheld = not (self._replica.role.leader_id or watch.is_from_etcd_port)
+        if not watch.is_progress_mark_withheld:
+            watch.progress_mark_revision = max(self._watches.progress_revision(key) or 0, watch.progress_mark_revision)
             frame = ProgressFrame(
-                FRAME_PROGRESS, watch.marked_revision, self._replica.machine.history.compaction_revision
+                FRAME_PROGRESS, watch.progress_mark_revision, self._replica.machine.history.compaction_revision
             )
-            self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_relayed else frame[:-1])
+            self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
 
     def report(self) -> KvStatus:
         return {

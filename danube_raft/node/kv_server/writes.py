@@ -31,7 +31,7 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import Result, error_message, nested_bytes
+from danube_raft.kv.results import Result, error_message, nested_field_bytes
 from danube_raft.kv.transaction import estimate_visited_records
 from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
@@ -56,13 +56,13 @@ OnApplied = Callable[[], None]
 
 ExpiredRequest = tuple[ClientRequest, DanubeRaftError]
 
-RECORD_BYTES = 16
+BYTES_CHARGED_PER_VISITED_RECORD = 16
 """Added to a write's size for each record that it is expected to visit on every replica. As a result, fewer expensive
 writes share an entry, and fewer can be pending."""
-RECORDS_MIN = 256
+MIN_ESTIMATED_RECORDS = 256
 """Lower bound of that record estimate, because a range may grow before the write is applied."""
 
-LARGE_BYTES = 4 << 10
+LARGE_RESPONSE_BYTES = 4 << 10
 """A write response above this size goes through the read queue, and may be deferred to a later iteration."""
 
 
@@ -76,16 +76,16 @@ class Batch:
         "first_proposed_at",
         "proposals_in_doubt",
         "proposed_at",
+        "request_sizes",
         "seq",
         "size",
-        "sizes",
         "waiters",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.seq = 0
         self.commands: list[Command] = []
-        self.sizes: list[int] = []
+        self.request_sizes: list[int] = []
         self.waiters: list[ClientRequest | OnApplied | None] = []
         self.size = 0
         self.deadline = NEVER
@@ -121,14 +121,14 @@ class BatchQueue:
         self._next_seq = 1
         self._has_leader = False
         self._overloaded_until = 0
-        self.check_at = NEVER
+        self.next_tick_at = NEVER
         """When to call `tick` next."""
         self.waiting_commands = 0
         self.waiting_bytes = 0
         self._quota = Quota(config, "{} commands are already pending; retry shortly", self)
-        self._durations = Histogram()
+        self._latency_histogram = Histogram()
         self._latency_counts: dict[int, int] = {}
-        """Command counts by latency in ms, not yet added to `_durations`."""
+        """Command counts by latency in ms, not yet added to `_latency_histogram`."""
         self.failed_commands = 0
         """Number of client commands whose deadline passed before they were applied."""
 
@@ -142,8 +142,8 @@ class BatchQueue:
         """Latency of commands, from arrival to response."""
         while self._latency_counts:
             duration_ms, count = self._latency_counts.popitem()
-            self._durations.observe(duration_ms * 1_000_000, count)
-        return self._durations
+            self._latency_histogram.observe(duration_ms * 1_000_000, count)
+        return self._latency_histogram
 
     def unapplied(self) -> list[Batch]:
         """Return all batches with pending commands, including the open batch."""
@@ -162,13 +162,16 @@ class BatchQueue:
             deadline = waiter.deadline
             # Fast path: most puts need only these two comparisons.
             quota = self._quota
-            if self.waiting_commands >= quota.share_commands or self.waiting_bytes + size > quota.share_bytes:
+            if (
+                self.waiting_commands >= quota.max_commands_per_owner
+                or self.waiting_bytes + size > quota.max_bytes_per_owner
+            ):
                 quota.check(waiter)
         if batch.size and batch.size + size > config.batch_max_bytes:
             self._close_batch()
             batch = self._open_batch
         batch.commands.append(command)
-        batch.sizes.append(size)
+        batch.request_sizes.append(size)
         batch.waiters.append(waiter)
         batch.size += size
         if deadline < batch.deadline:  # noqa: PLR1730 -- avoids the cost of calling min()
@@ -190,11 +193,11 @@ class BatchQueue:
             batch.arrived_at = now
             self._next_seq += 1
             self.pending[batch.seq] = batch
-            self.check_at = min(self.check_at, batch.deadline)
+            self.next_tick_at = min(self.next_tick_at, batch.deadline)
             if self._can_propose(now):
                 proposals.append(self._propose(batch, now))
             else:
-                self.check_at = min(self.check_at, self._overloaded_until or NEVER)
+                self.next_tick_at = min(self.next_tick_at, self._overloaded_until or NEVER)
         self._closed_batches.clear()
         return proposals
 
@@ -205,7 +208,7 @@ class BatchQueue:
         batch.proposed_at = now
         batch.first_proposed_at = min(batch.first_proposed_at, now)
         batch.proposals_in_doubt += 1
-        self.check_at = min(self.check_at, now + self._config.propose_retry_ms)
+        self.next_tick_at = min(self.next_tick_at, now + self._config.propose_retry_ms)
         return Propose(batch.seq, pack_batch(batch.commands))
 
     def leader_changed(self, has_leader: bool, now: int) -> Iterator[Propose]:
@@ -235,7 +238,7 @@ class BatchQueue:
         if reason == "overloaded":
             self._overloaded_until = now + self._config.retry_min_ms
         batch.proposed_at = now - self._config.propose_retry_ms + self._config.retry_min_ms
-        self.check_at = min(self.check_at, now + self._config.retry_min_ms)
+        self.next_tick_at = min(self.next_tick_at, now + self._config.retry_min_ms)
 
     def pop_applied(self, seq: int) -> Batch | None:
         """Remove and return batch `seq`, whose entry is being applied. Returns None if it is no longer pending."""
@@ -250,10 +253,10 @@ class BatchQueue:
         Returns the batches up to `seq`, whose results this node did not see, and new proposals for the later batches,
         which may have been lost.
         """
-        covered = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
-        for batch in covered:
+        covered_batches = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
+        for batch in covered_batches:
             self._release_quota(len(batch.commands), batch.size)
-        return covered, list(self._repropose_pending(now))
+        return covered_batches, list(self._repropose_pending(now))
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
         """Record the latency of completed batches, and log their slow requests."""
@@ -279,24 +282,24 @@ class BatchQueue:
             if self._can_propose(now) and not _is_too_old_to_propose(batch, now):
                 yield self._propose(batch, now)
 
-    def _release_quota(self, commands: int, size: int) -> None:
-        self.waiting_commands -= commands
+    def _release_quota(self, command_count: int, size: int) -> None:
+        self.waiting_commands -= command_count
         self.waiting_bytes -= size
-        self._quota.invalidate()
+        self._quota.invalidate_owner_usage()
         assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
 
     # ---------------------------------------------------------------- timers
 
     def tick(self, now: int) -> tuple[list[Propose], list[ExpiredRequest]]:
         """Return the proposals to retry, and the requests whose deadline has passed."""
-        if now < self.check_at:
+        if now < self.next_tick_at:
             return [], []
-        self.check_at = NEVER
+        self.next_tick_at = NEVER
         retries: list[Propose] = []
         expired: list[ExpiredRequest] = []
         for seq, batch in list(self.pending.items()):
             if now >= batch.deadline:
-                expired += self._expire(batch, now)
+                expired += self._expire_overdue_requests(batch, now)
                 if not batch.commands:
                     del self.pending[seq]
                     continue
@@ -308,28 +311,30 @@ class BatchQueue:
             if self._has_leader and now >= retry_at and self._can_propose(now):
                 retries.append(self._propose(batch, now))
             elif self._has_leader:
-                self.check_at = min(self.check_at, max(retry_at, self._overloaded_until))
-            self.check_at = min(self.check_at, batch.deadline, batch.arrived_at + REQUEST_MS)
+                self.next_tick_at = min(self.next_tick_at, max(retry_at, self._overloaded_until))
+            self.next_tick_at = min(self.next_tick_at, batch.deadline, batch.arrived_at + REQUEST_MS)
         return retries, expired
 
-    def _expire(self, batch: Batch, now: int) -> list[ExpiredRequest]:
-        waiting = [
+    def _expire_overdue_requests(self, batch: Batch, now: int) -> list[ExpiredRequest]:
+        client_waiters = [
             (position, waiter) for position, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)
         ]
-        overdue = [position for position, waiter in waiting if waiter.deadline <= now]
-        expired = [(waiter, self._deadline_error(batch)) for _, waiter in waiting if waiter.deadline <= now]
-        self.failed_commands += len(overdue)
+        overdue_positions = [position for position, waiter in client_waiters if waiter.deadline <= now]
+        expired_requests = [
+            (waiter, self._deadline_error(batch)) for _, waiter in client_waiters if waiter.deadline <= now
+        ]
+        self.failed_commands += len(overdue_positions)
         if self._slow_log.is_slow(now - batch.arrived_at):
             stages = ((STAGE_LEADER, min(batch.first_proposed_at, now)), (STAGE_COMMIT, now))
-            for position in overdue:
+            for position in overdue_positions:
                 self._slow_log.record(str(batch.commands[position][NAME]), batch.arrived_at, now, stages)
         if batch.proposals_in_doubt:
-            for position in overdue:
+            for position in overdue_positions:
                 batch.waiters[position] = None
         else:
-            self._remove_commands(batch, set(overdue))
-        batch.deadline = min([waiter.deadline for _, waiter in waiting if waiter.deadline > now], default=NEVER)
-        return expired
+            self._remove_commands(batch, set(overdue_positions))
+        batch.deadline = min([waiter.deadline for _, waiter in client_waiters if waiter.deadline > now], default=NEVER)
+        return expired_requests
 
     def _deadline_error(self, batch: Batch) -> DanubeRaftError:
         if batch.proposals_in_doubt:
@@ -339,11 +344,11 @@ class BatchQueue:
         return Timeout("timed out before the write could be proposed; it was not applied")
 
     def _remove_commands(self, batch: Batch, positions: set[int]) -> None:
-        removed_bytes = sum(batch.sizes[position] for position in positions)
-        remaining = [position for position in range(len(batch.commands)) if position not in positions]
-        batch.commands = [batch.commands[position] for position in remaining]
-        batch.sizes = [batch.sizes[position] for position in remaining]
-        batch.waiters = [batch.waiters[position] for position in remaining]
+        removed_bytes = sum(batch.request_sizes[position] for position in positions)
+        remaining_positions = [position for position in range(len(batch.commands)) if position not in positions]
+        batch.commands = [batch.commands[position] for position in remaining_positions]
+        batch.request_sizes = [batch.request_sizes[position] for position in remaining_positions]
+        batch.waiters = [batch.waiters[position] for position in remaining_positions]
         batch.size -= removed_bytes
         self._release_quota(len(positions), removed_bytes)
 
@@ -356,22 +361,22 @@ def _limit_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseLis
     if any(unpack_caller(request.envelope)):
         return page
     first_id = request.parse(LeaseListOp).first
-    end = next((end for end in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < end), None)
-    if end is None:
+    id_limit = next((id_limit for id_limit in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < id_limit), None)
+    if id_limit is None:
         return page
-    return LeaseListResult(tuple([row for row in page.rows if read_as(LeaseRow, row).lease < end]))
+    return LeaseListResult(tuple([row for row in page.rows if read_as(LeaseRow, row).lease < id_limit]))
 
 
 class WriteService(Service):
     """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
 
-    def __init__(self, replica: Replica, access: Access, queue: ReadQueue) -> None:
+    def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
         self.messages = {ProposeRejected: self._on_proposal_rejected}
         self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.write_with_reads)
         self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
         self._access = access
-        self._queue = queue
+        self._read_queue = read_queue
         self._node_id, self._boot_epoch = replica.identity.node_id, replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
 
@@ -389,11 +394,14 @@ class WriteService(Service):
 
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
-        self._queue.quota.check(request, reserve=False)
+        self._read_queue.quota.check(request, reserve=False)
         op, history = request.fields[OP], self._replica.machine.history
-        records = estimate_visited_records(history, request.parse(TxnOp)) if op == TXN else None
-        if records is not None or op == "lease_list":
-            request = request._replace(size=request.size + RECORD_BYTES * max(records or 0, RECORDS_MIN))
+        estimated_records = estimate_visited_records(history, request.parse(TxnOp)) if op == TXN else None
+        if estimated_records is not None or op == "lease_list":
+            request = request._replace(
+                size=request.size
+                + BYTES_CHARGED_PER_VISITED_RECORD * max(estimated_records or 0, MIN_ESTIMATED_RECORDS)
+            )
         self.write(request._replace(on_success=self._respond_within_budget), now)
 
     def _respond_within_budget(self, request: ClientRequest, revision: int, result: WireArray) -> None:
@@ -403,16 +411,16 @@ class WriteService(Service):
         """
         if request.fields[OP] == "lease_list":
             result = _limit_lease_page(request, LeaseListOp.read_result(result))
-        size = nested_bytes(result)
+        size = nested_field_bytes(result)
 
         def respond(request: ClientRequest, now: int) -> None:  # noqa: ARG001
-            self._queue.spend(0, size)
+            self._read_queue.spend_budget(0, size)
             self._replica.replies.add(
                 request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, result, request
             )
 
-        if size > LARGE_BYTES:
-            self._queue.add(request, respond)
+        if size > LARGE_RESPONSE_BYTES:
+            self._read_queue.add(request, respond)
         else:
             respond(request, 0)
 
@@ -432,20 +440,20 @@ class WriteService(Service):
         """Propose this iteration's batch, retry lost proposals, and fail overdue requests."""
         batches, replica = self.batches, self._replica
         replica.send(*batches.flush(now))
-        if now >= batches.check_at:
+        if now >= batches.next_tick_at:
             retries, expired = batches.tick(now)
             replica.send(*retries)
             for request, error in expired:
                 replica.reject(request, error)
-        self.wake(batches.check_at)
+        self.wake(batches.next_tick_at)
 
     def role_changed(self, now: int) -> None:
         self._replica.send(*self.batches.leader_changed(self._replica.role.leader_id != 0, now))
-        self.wake(self.batches.check_at)
+        self.wake(self.batches.next_tick_at)
 
     def _on_proposal_rejected(self, message: ProposeRejected, now: int) -> None:
         self.batches.schedule_retry(message.seq, message.reason, message.by_other_node, now)
-        self.wake(self.batches.check_at)
+        self.wake(self.batches.next_tick_at)
 
     # ---------------------------------------------------------------- applying
 
@@ -480,7 +488,7 @@ class WriteService(Service):
             self._completed_batches.clear()
 
     def _respond_to_batch(self, batch: Batch, results: Sequence[Result]) -> None:
-        add = self._replica.replies.add
+        add_reply = self._replica.replies.add
         for waiter, (status, revision, result) in zip(batch.waiters, results, strict=True):
             if isinstance(waiter, ClientRequest):
                 if status != STATUS_OK:
@@ -488,7 +496,7 @@ class WriteService(Service):
                 elif waiter.on_success is not None:
                     waiter.on_success(waiter, revision, result)
                     continue
-                add(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result, waiter)
+                add_reply(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result, waiter)
             elif waiter is not None:
                 waiter()
 
@@ -498,8 +506,8 @@ class WriteService(Service):
         machine = self._replica.machine
         boot_epoch, seq = machine.origins.get(self._node_id, (0, 0))
         if boot_epoch == self._boot_epoch:
-            covered, retries = self.batches.snapshot_installed(seq, now)
-            for batch in covered:
+            covered_batches, retries = self.batches.snapshot_installed(seq, now)
+            for batch in covered_batches:
                 self._respond_to_batch(batch, [cached_result(machine, command) for command in batch.commands])
             self._replica.send(*retries)
 

@@ -135,7 +135,7 @@ def test_write_permission_is_rechecked_on_apply(node, op):
 
 
 @pytest.mark.parametrize("op", [op for op, level in REQUIRED_LEVEL.items() if level != NO_PERMISSIONS])
-def test_applied_serial_does_not_authorize_other_requests(node, op):
+def test_reusing_serial_of_applied_write_does_not_bypass_permissions(node, op):
     """A retried write gets its cached result regardless of current permissions. No other request may exploit that."""
     key = node.add_user("broker", write=("/mine",))
     node.send_and_run("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
@@ -277,7 +277,7 @@ def test_low_disk_rejection_does_not_leak_unreadable_value(node):
         assert statuses(node, request_id) == [PermissionDenied.code]
 
 
-def test_repeatable_write_stores_no_session_result(node):
+def test_lease_keep_alive_caches_no_session_result(node):
     """A user with access to a single key could fill the whole store, because each result lists a thousand leases."""
     key = node.add_user("broker", write=("/mine",))
     state_bytes = node.machine.state_bytes
@@ -379,7 +379,7 @@ def test_every_client_is_admin_without_cluster_key(tmp_path):
     }  # fmt: skip
 
 
-def test_only_known_keys_may_connect(node):
+def test_only_known_access_keys_may_connect(node):
     key = node.add_user("viewer")
     assert node.kv.should_accept_key(key)
     assert node.kv.should_accept_key(ADMIN)
@@ -388,7 +388,7 @@ def test_only_known_keys_may_connect(node):
     assert not node.kv.should_accept_key(key)
 
 
-def test_lagging_node_returns_no_leader_for_unknown_key(tmp_path):
+def test_lagging_node_returns_no_leader_for_unknown_access_key(tmp_path):
     """The node may not have applied the addition of the access key yet."""
     AuthenticatedKv(tmp_path)
     lagging_node = SteppedKv(tmp_path, keys=NODE_KEYS)

@@ -55,7 +55,7 @@ def test_unacknowledged_proposal_is_retried_unchanged():
     batches = queue_with_leader()
     add_put(batches, 1)
     (first_proposal,) = batches.flush(0)
-    assert batches.check_at == CONFIG.propose_retry_ms
+    assert batches.next_tick_at == CONFIG.propose_retry_ms
     assert batches.tick(CONFIG.propose_retry_ms - 1) == ([], [])
     assert batches.tick(CONFIG.propose_retry_ms) == ([first_proposal], [])
 
@@ -70,7 +70,7 @@ def test_pending_batches_are_reproposed_to_new_leader():
     assert [proposal.seq for proposal in batches.leader_changed(has_leader=True, now=3)] == [1, 2]
 
 
-def test_fenced_batch_gets_new_seq():
+def test_batch_overtaken_by_later_batch_gets_new_sequence_number():
     """The state machine accepts only increasing seqs, so it would never apply the old seq."""
     batches = queue_with_leader()
     add_put(batches, 1)
@@ -90,7 +90,7 @@ def test_leaderless_request_expires_and_leaves_its_batch():
     batches = BatchQueue(CONFIG)
     early_waiter, late_waiter = add_put(batches, 1, deadline=100), add_put(batches, 2, deadline=900)
     assert list(batches.flush(0)) == []
-    assert batches.check_at == 100
+    assert batches.next_tick_at == 100
     retry, expired = batches.tick(100)
     assert not retry
     assert [(waiter, type(error)) for waiter, error in expired] == [(early_waiter, NoLeader)]
@@ -140,7 +140,7 @@ def test_remotely_rejected_proposal_expires_as_uncertain():
     assert [type(error) for _, error in expired] == [Uncertain]
 
 
-def test_rejected_retry_leaves_earlier_proposal_uncertain():
+def test_write_expires_as_uncertain_if_only_its_reproposal_was_rejected():
     batches = queue_with_leader()
     add_put(batches, 1, deadline=2_000)
     list(batches.flush(0))
@@ -189,7 +189,7 @@ def test_full_queue_admits_first_small_request_of_new_client():
         add_put(batches, 2, client=b"other")
 
 
-def test_byte_share_limits_client_except_for_first_request():
+def test_per_client_byte_quota_exempts_first_request():
     batches = queue_with_leader(replace(CONFIG, waiting_max_bytes=4_000))
     add_put(batches, 1, size=1_500)
     with pytest.raises(Overloaded):
@@ -208,10 +208,10 @@ def test_batch_older_than_request_timeout_is_not_reproposed():
     assert list(batches.leader_changed(has_leader=True, now=REQUEST_MS)) == []
     assert batches.tick(REQUEST_MS) == ([], [])
     assert (batches.waiting_commands, batches.waiting_bytes) == (0, 0)
-    assert batches.check_at == NEVER
+    assert batches.next_tick_at == NEVER
 
 
-def test_old_fenced_batch_is_not_reproposed():
+def test_expired_batch_overtaken_by_later_batch_is_not_reproposed():
     batches = queue_with_leader()
     add_put(batches, 1)
     list(batches.flush(0))

@@ -31,7 +31,7 @@ def test_reused_boot_epoch_is_detected_in_snapshot(tmp_path):
         node.receive_from_consensus(local.LoadSnapshot(1, 1))
 
 
-def test_valid_batch_origins_pass_boot_epoch_check(tmp_path):
+def test_valid_batches_are_not_reported_as_boot_epoch_reuse(tmp_path):
     node = SteppedKv(tmp_path, node_id=NODE_ID, boot_epoch=2)
     node.serve()
     node.commit(put(1, "/k", origin=(NODE_ID, 1, 7)), put(2, "/k", origin=(OTHER_NODE_ID, 8, 1)))

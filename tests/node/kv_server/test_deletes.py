@@ -13,8 +13,8 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
-from danube_raft.node.kv_server.deletes import CHUNK_DIVISOR, SMALL_DELETE_KEYS, DeleteChunks
-from danube_raft.node.kv_server.service import Pacer
+from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, MAX_UNQUEUED_DELETE_KEYS, DeleteChunks
+from danube_raft.node.kv_server.service import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch
@@ -41,14 +41,14 @@ def node():
     return SteppedNode(CONFIG)
 
 
-def test_chunked_delete_spans_revisions_and_returns_total(node):
+def test_chunked_delete_spans_revisions_and_returns_total_key_count(node):
     put_keys(node)
     assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[::2] == (0, KEY_COUNT)
     assert sum(deletes_by_revision(node).values()) == KEY_COUNT
     assert max(deletes_by_revision(node).values()) == CHUNK_KEYS
 
 
-def test_chunked_delete_without_session_returns_total(node):
+def test_chunked_delete_without_session_returns_total_key_count(node):
     put_keys(node)
     assert node.call("delete_prefix", "/many/")[::2] == (0, KEY_COUNT)
     put_keys(node, 30)
@@ -73,7 +73,7 @@ def test_other_writes_are_applied_between_chunks(node):
     assert min(deletes_by_revision(node)) < revision < max(deletes_by_revision(node))
 
 
-def test_retried_chunked_delete_returns_same_total(node):
+def test_retried_chunked_delete_returns_same_key_count(node):
     """The first response was lost."""
     put_keys(node)
     first = node.call("delete_prefix", "/many/", client_id=7, serial=1)
@@ -98,7 +98,7 @@ def record_batches(node):
 
 def test_large_deletes_are_proposed_in_separate_batches():
     """Fifty large deletes in one entry would block other writes as long as a single delete of fifty times the size."""
-    node = SteppedNode(replace(Config(), delete_max_keys=40 * CHUNK_DIVISOR))
+    node = SteppedNode(replace(Config(), delete_max_keys=40 * CHUNK_SIZE_DIVISOR))
     lease = node.call("lease_grant", 60_000)[2]
     for group in range(4):
         put_keys(node, 20, f"/{group}/")
@@ -146,7 +146,7 @@ def test_delete_is_not_chunked_at_session_limit(node, monkeypatch):
     assert list(deletes_by_revision(node).values()) == [KEY_COUNT]
 
 
-def test_client_reusing_chunk_session_does_not_change_total(node):
+def test_deleted_key_count_is_correct_if_client_uses_session_id_of_chunks(node):
     """A client could compute the ID of the chunks' session."""
     put_keys(node)
     session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
@@ -198,7 +198,7 @@ def test_timed_out_delete_reports_deleted_key_count(node):
     assert reply[2] == Uncertain.code
     assert reply[7].startswith(f"the delete was interrupted after at least {reply[8]} keys because the deadline passed")
     assert 0 < reply[8] <= KEY_COUNT - remaining_keys < KEY_COUNT
-    node.advance(Pacer.PAUSE_MAX_MS)
+    node.advance(ProposalPacer.PAUSE_MAX_MS)
     assert node.call("delete_prefix", "/many/")[::2] == (0, remaining_keys)
 
 
@@ -216,7 +216,7 @@ def cluster():
     return cluster
 
 
-def test_nodes_running_same_delete_return_same_total(cluster):
+def test_nodes_running_same_delete_return_same_key_count(cluster):
     """The client got no response within a second, and retried on the next node."""
     request_ids = {node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()}
     cluster.advance(300)
@@ -225,7 +225,7 @@ def test_nodes_running_same_delete_return_same_total(cluster):
         assert sum(deletes_by_revision(node).values()) == KEY_COUNT
 
 
-def test_total_is_correct_after_first_node_fails(cluster):
+def test_deleted_key_count_is_correct_after_failover_to_another_node(cluster):
     leader = cluster.await_leader()
     first, second = (node for node in cluster.nodes.values() if node is not leader)
     first.send("delete_prefix", "/many/", client_id=7, serial=1)
@@ -286,7 +286,7 @@ def test_partly_applied_delete_fails_as_uncertain(tmp_path):
     assert (reply[0], reply[3]) == (Uncertain.code, CHUNK_KEYS)
 
 
-def test_unchunked_retry_of_chunked_delete_returns_total(cluster):
+def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     """The node considers the delete small. Other nodes have deleted most of the keys by the time it is applied."""
     leader = cluster.await_leader()
     lagging_node = next(node for node in cluster.nodes.values() if node is not leader)
@@ -294,7 +294,7 @@ def test_unchunked_retry_of_chunked_delete_returns_total(cluster):
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/late/{number:03}", b"")[0] == 0
     first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
-    while len(leader.machine.history.records) > KEY_COUNT + 2 * SMALL_DELETE_KEYS:
+    while len(leader.machine.history.records) > KEY_COUNT + 2 * MAX_UNQUEUED_DELETE_KEYS:
         cluster.step()
     lagging_node.kv.receive(
         CLIENTS,

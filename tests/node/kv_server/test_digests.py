@@ -14,9 +14,9 @@ from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
-from danube_raft.node.kv_server.digests import DIGEST_CHILD, DigestService, hash_state
-from danube_raft.node.kv_server.level_raiser import NEW_CLUSTER_MS
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.digests import DIGEST_PROCESS_NAME, DigestService, hash_state
+from danube_raft.node.kv_server.level_raiser import MAX_NEW_CLUSTER_AGE_MS
 from danube_raft.node.system.forked_job import JobFailure, SlicedJob
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
@@ -73,7 +73,7 @@ def status(node):
 # ---------------------------------------------------------------- hashing
 
 
-def test_digest_covers_state_after_whole_requesting_entry(tmp_path):
+def test_digest_covers_all_commands_of_the_entry_that_requests_it(tmp_path):
     """The digest covers later commands of the same entry, and nothing from the next entry."""
     node = serving_node(tmp_path)
     requesting_entry = batch(6, pack_batch((command("put", "/a", b"1"), command("digest"), command("put", "/b", b"2"))))
@@ -133,7 +133,7 @@ def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
             return None
 
     node = serving_node(tmp_path)
-    digest_service(node)._worker._start_job = UnkillableJob
+    digest_service(node)._hash_job_runner._start_job = UnkillableJob
     node.commit(digest_entry(2))
     plant_snapshot(tmp_path, machine_after(members(1, 1, 2, 3), *puts(2, 9)))
     node.receive_from_consensus(local.SnapshotInstalled(9, 1))
@@ -167,7 +167,7 @@ def test_failed_hash_is_logged_but_not_reported(tmp_path, caplog):
             return JobFailure("no process can be started")
 
     node = serving_node(tmp_path)
-    digest_service(node)._worker._start_job = FailingJob
+    digest_service(node)._hash_job_runner._start_job = FailingJob
     node.commit(digest_entry(2))
     node.advance(20)
     assert take_proposed_commands(node) == []
@@ -181,7 +181,7 @@ def test_hash_job_fails_after_timeout(tmp_path):
             return self._outcome
 
     node = serving_node(tmp_path, replace(CONFIG, snapshot_max_ms=5_000))
-    digest_service(node)._worker._start_job = EndlessJob
+    digest_service(node)._hash_job_runner._start_job = EndlessJob
     node.commit(digest_entry(2))
     node.advance(4_990)
     assert status(node)["digests_failed"] == 0
@@ -229,7 +229,7 @@ def test_only_new_cluster_requests_digest_immediately(tmp_path):
     node.advance(1_000)
     assert ("digest",) in take_proposed_commands(node)
     old_cluster_node = serving_node(tmp_path / "old", replace(CONFIG, digest_ms=600_000))
-    old_cluster_node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
+    old_cluster_node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS))
     old_cluster_node.receive_from_consensus(LEADER)
     old_cluster_node.advance(100_000)
     assert take_proposed_commands(old_cluster_node) == []
@@ -238,7 +238,7 @@ def test_only_new_cluster_requests_digest_immediately(tmp_path):
 def test_new_cluster_requests_no_digest_while_hashing(tmp_path):
     """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
     node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000))
-    digest_service(node)._worker._start_job = partial(
+    digest_service(node)._hash_job_runner._start_job = partial(
         SlicedJob, encode=lambda _: iter(lambda: b"endless", b""), poll_interval_ms=10
     )
     node.receive_from_consensus(LEADER)
@@ -263,7 +263,7 @@ def test_manual_digest_restarts_digest_interval(tmp_path):
 
 def test_zero_interval_disables_periodic_digests(tmp_path):
     node = serving_node(tmp_path)
-    node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS))
+    node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS))
     node.receive_from_consensus(LEADER)
     node.advance(10_000_000)
     assert take_proposed_commands(node) == []
@@ -289,7 +289,7 @@ def test_matching_digests_report_no_difference(tmp_path, caplog):
     assert reply[2:] == (2, tuple((node_id, FORMAT, expected_hash) for node_id in (1, 2, 3)))
 
 
-def test_leader_raises_level_once_all_members_support_it(tmp_path, monkeypatch):
+def test_leader_raises_feature_level_once_all_members_support_it(tmp_path, monkeypatch):
     """This completes a rolling upgrade. Before that, a new command would make the replicas diverge."""
 
     def commit_proposal(index):
@@ -298,7 +298,7 @@ def test_leader_raises_level_once_all_members_support_it(tmp_path, monkeypatch):
 
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 2)
     node = serving_node(tmp_path)
-    node.machine.cluster_ms = NEW_CLUSTER_MS
+    node.machine.cluster_ms = MAX_NEW_CLUSTER_AGE_MS
     for index, role, level_of_node_3 in ((2, FOLLOWER, 2), (6, LEADER, 1), (10, LEADER, 2)):
         node.receive_from_consensus(role)
         node.commit(digest_entry(index))
@@ -347,7 +347,7 @@ def test_mismatch_without_majority_warns_and_keeps_serving(tmp_path, caplog):
     assert node.replies(9)[0][0] == STATUS_OK
 
 
-def test_mismatch_with_missing_report_is_shown_at_next_digest(tmp_path):
+def test_hash_mismatch_with_unreported_voter_is_in_status_at_next_digest(tmp_path):
     node = serving_node(tmp_path)
     node.commit(digest_entry(2))
     node.advance(20)
@@ -357,7 +357,7 @@ def test_mismatch_with_missing_report_is_shown_at_next_digest(tmp_path):
     assert "no majority" in status(node)["digest_difference"]
 
 
-def test_plurality_of_reports_does_not_mark_node_diverged(tmp_path):
+def test_digest_shared_by_less_than_majority_marks_no_node_diverged(tmp_path):
     """Two of five nodes may diverge."""
     node = serving_node(tmp_path, voters=(1, 2, 3, 4, 5))
     node.commit(digest_entry(2))
@@ -369,7 +369,7 @@ def test_plurality_of_reports_does_not_mark_node_diverged(tmp_path):
     assert node.replies(9)[0][0] == STATUS_OK
 
 
-def test_late_hash_is_compared_after_newer_digest(tmp_path):
+def test_late_digest_report_detects_divergence_after_newer_digest(tmp_path):
     """A node whose hash takes longer than the time between two digests skips every other one."""
     node = serving_node(tmp_path)
     node.commit(digest_entry(2), digest_entry(3))
@@ -462,12 +462,12 @@ def test_node_without_state_rejects_requests_until_loaded(tmp_path, op):
     node.receive_from_consensus(local.SnapshotInstalled(14, 1))
     assert node.pop_sent(local.Applied) == [local.Applied(14)]
     assert encode_snapshot(node.machine) == encode_snapshot(leader_state)
-    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 14))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 14))
     node.send_and_run("get", 10, "/k2", consistency="stale")
     assert node.replies(10)[0][0] == STATUS_OK
 
 
-def test_requested_snapshot_is_taken_only_if_needed_and_possible(tmp_path):
+def test_snapshot_request_is_ignored_if_index_is_covered_or_unapplied(tmp_path):
     node = serving_node(tmp_path)
     node.commit(*puts(2, 11))
     node.take_snapshot()
@@ -483,7 +483,7 @@ def test_requested_snapshot_is_taken_only_if_needed_and_possible(tmp_path):
 # ---------------------------------------------------------------- reports from before a restart
 
 
-def test_report_from_before_restart_does_not_mark_divergence(tmp_path):
+def test_digest_report_from_before_restart_does_not_mark_node_diverged(tmp_path):
     """The node diverged at index 2, and restarts from the leader's snapshot at 3. The reports follow in the log."""
     machine = machine_after(members(1, 1, 2, 3), digest_entry(2), *puts(3, 3))
     plant_snapshot(tmp_path, machine)
@@ -494,9 +494,9 @@ def test_report_from_before_restart_does_not_mark_divergence(tmp_path):
     )
 
 
-def test_sliced_job_hashes_state_as_of_its_start():
+def test_incremental_hash_job_hashes_state_as_of_its_start():
     machine = machine_after(*puts(1, 50))
-    job = SlicedJob(DIGEST_CHILD, partial(hash_state, machine))
+    job = SlicedJob(DIGEST_PROCESS_NAME, partial(hash_state, machine))
     job.send_input(b"go")
     for entry in puts(51, 60):
         machine.apply(entry)

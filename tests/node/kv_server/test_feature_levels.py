@@ -13,7 +13,11 @@ from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.handler import Credentials, pack_caller
-from danube_raft.node.kv_server.level_raiser import FOLLOWER_RAISE_MS, NEW_CLUSTER_MS, READY_WAIT_MS
+from danube_raft.node.kv_server.level_raiser import (
+    FOLLOWER_DIGEST_INTERVAL_MS,
+    MAX_NEW_CLUSTER_AGE_MS,
+    MAX_READINESS_WAIT_MS,
+)
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME, unpack_batch
@@ -84,7 +88,7 @@ def test_new_cluster_is_not_ready_below_latest_level(digest_ms):
         assert all(node.machine.feature_level == FEATURE_LEVEL for node in cluster.running_nodes() if node.kv.ready)
 
 
-def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
+def test_leader_requests_digest_again_if_first_preceded_its_catch_up(tmp_path):
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
     node.commit(members(1, 1))
@@ -98,7 +102,7 @@ def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
 def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
     node = Follower(tmp_path)
     node.receive_from_consensus(node.kv.replica.role)
-    node.advance(FOLLOWER_RAISE_MS)
+    node.advance(FOLLOWER_DIGEST_INTERVAL_MS)
     assert node.commit_proposals()[0] == "digest"
 
 
@@ -116,7 +120,7 @@ def test_node_is_ready_at_the_level_of_an_older_member(tmp_path):
         lambda node: node.report_digest({2: 1}),
         lambda node: node.write("put", HOLD_FEATURE_LEVEL_KEY, b"1"),
         lambda node: node.write("put", "/danube-raft/counters/wait", b"1"),
-        lambda node: node.commit(batch(2, b"")._replace(stamp_ms=NEW_CLUSTER_MS)),
+        lambda node: node.commit(batch(2, b"")._replace(stamp_ms=MAX_NEW_CLUSTER_AGE_MS)),
     ],
     ids=["member of 0.1.0", "level held", "keys in reserved prefix", "rolling upgrade"],
 )
@@ -132,7 +136,7 @@ def test_readiness_wait_times_out_and_names_failed_member(tmp_path, caplog):
     node.report_digest({2: FEATURE_LEVEL})
     node.commit_proposals()
     assert (node.kv.ready, node.kv.report(node.now)["level_awaits"]) == (False, "h3:1 (node 3)")
-    node.advance(READY_WAIT_MS)
+    node.advance(MAX_READINESS_WAIT_MS)
     assert node.kv.ready
     assert "no report from h3:1 (node 3)" in caplog.text
 
@@ -141,7 +145,7 @@ def test_readiness_wait_times_out_and_names_failed_member(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("outcome", ["confirms", "is replaced"])
-def test_auth_enable_waits_for_the_unconfirmed_member(tmp_path, outcome):
+def test_auth_enable_waits_until_every_member_confirms_feature_level(tmp_path, outcome):
     node = follower_raised_from_level_2(tmp_path, 4)
     node.write("confirm_feature_level", node_id=2)
     assert "waiting for h3:1 (node 3) to confirm feature level 4" in node.enable_auth(1)

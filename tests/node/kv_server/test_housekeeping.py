@@ -10,7 +10,7 @@ from stepped_node import SteppedNode
 from danube_raft.config import Config
 from danube_raft.kv import history
 from danube_raft.node.kv_server import memory
-from danube_raft.node.kv_server.housekeeping import CHECK_DELAY_MS
+from danube_raft.node.kv_server.housekeeping import HOUSEKEEPING_DELAY_MS
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import NAME
@@ -24,7 +24,7 @@ def take_proposals(node):
     return {(proposal.seq, unpack(proposal.payload)[0][NAME]) for proposal in node.pop_sent(local.Propose)}
 
 
-def test_lost_expiry_of_renewed_lease_causes_no_busy_loop(tmp_path):
+def test_lost_expiry_proposal_for_renewed_lease_causes_no_busy_loop(tmp_path):
     """A timer in the past without anything due would keep the process busy."""
     node = SteppedKv(tmp_path)
     node.serve()
@@ -44,7 +44,7 @@ def test_lost_expiry_of_renewed_lease_causes_no_busy_loop(tmp_path):
     assert node.now - start > REQUEST_MS
 
 
-def test_lost_expiry_is_proposed_again(tmp_path):
+def test_lost_lease_expiry_proposal_is_retried(tmp_path):
     """The batch is abandoned after `REQUEST_MS`, although the leader has not changed."""
     node = SteppedKv(tmp_path)
     node.serve()
@@ -60,17 +60,17 @@ def test_lost_expiry_is_proposed_again(tmp_path):
 
 def test_compaction_repeats_until_history_fits_limit(monkeypatch):
     """Otherwise a large delete would fill the store with its own events."""
-    monkeypatch.setattr(history, "MAX_COMPACTED_EVENTS", 3)
+    monkeypatch.setattr(history, "MAX_EVENTS_PER_COMPACTION", 3)
     node = SteppedNode(replace(Config(), history_max_events=10))
     for number in range(40):
         node.call("put", f"/k{number}", b"")
-    node.advance(CHECK_DELAY_MS)
+    node.advance(HOUSEKEEPING_DELAY_MS)
     assert len(node.machine.history.events) <= 12
 
 
 def test_follower_releases_memory_once_after_state_shrinks(tmp_path, monkeypatch):
     trims = []
-    monkeypatch.setattr(memory, "RELEASE_MIN_BYTES", 10_000)
+    monkeypatch.setattr(memory, "MIN_SHRINK_BYTES_FOR_RELEASE", 10_000)
     monkeypatch.setattr(memory, "_malloc_trim", trims.append)
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
@@ -78,11 +78,11 @@ def test_follower_releases_memory_once_after_state_shrinks(tmp_path, monkeypatch
     records = node.machine.history.records
     full_bytes = getsizeof(records)
     node.commit(batch(201, payload("delete_prefix", "/k")))
-    node.advance(CHECK_DELAY_MS)
+    node.advance(HOUSEKEEPING_DELAY_MS)
     assert not trims, "the history still holds the records"
     node.commit(batch(202, payload("compact", node.machine.revision)))
-    node.advance(CHECK_DELAY_MS)
+    node.advance(HOUSEKEEPING_DELAY_MS)
     assert getsizeof(records) < full_bytes / 10
     node.commit(batch(203, payload("put", "/k", b"")))
-    node.advance(CHECK_DELAY_MS)
+    node.advance(HOUSEKEEPING_DELAY_MS)
     assert len(trims) == 1

@@ -21,8 +21,8 @@ def poll_result(node, request):
 
 
 @pytest.mark.parametrize("max_events", [0, 100])
-def test_poll_ignores_compacted_events_of_other_keys(monkeypatch, max_events):
-    monkeypatch.setattr(key_waiters, "MAX_EVENTS", max_events)
+def test_watch_poll_ignores_compacted_events_of_other_keys(monkeypatch, max_events):
+    monkeypatch.setattr(key_waiters, "MAX_EVENT_LOOKUPS", max_events)
     node = SteppedNode()
     matching_poll, idle_poll = start_poll(node, ("/a", "/c")), start_poll(node, "/idle")
     for _ in range(3):
@@ -37,7 +37,7 @@ def test_poll_ignores_compacted_events_of_other_keys(monkeypatch, max_events):
     assert poll_result(node, idle_poll) == (0, [], revision)
 
 
-def test_poll_fails_if_its_event_is_compacted_in_same_batch():
+def test_watch_poll_fails_if_its_event_is_compacted_in_same_batch():
     node = SteppedNode()
     poll = start_poll(node, "/a")
     node.send("put", "/a", b"")
@@ -46,7 +46,7 @@ def test_poll_fails_if_its_event_is_compacted_in_same_batch():
     assert [reply[2] for reply in node.pop_replies(poll)] == [Compacted.code]
 
 
-def test_write_cost_is_independent_of_unrelated_polls():
+def test_cpu_work_per_write_is_independent_of_unrelated_watch_polls():
     def count_lines_run(size):
         node = SteppedNode()
         for number in range(size):
@@ -58,7 +58,7 @@ def test_write_cost_is_independent_of_unrelated_polls():
     assert count_lines_run(300) < 1.2 * count_lines_run(30)
 
 
-def test_unlock_cost_is_independent_of_other_locks_waiters():
+def test_cpu_work_of_unlock_is_independent_of_waiters_on_other_locks():
     def count_lines_run(size):
         node = SteppedNode()
         for lease in (1, 2):
@@ -82,7 +82,7 @@ def test_unlock_cost_is_independent_of_other_locks_waiters():
     ],
     ids=lambda operation: operation[0],
 )  # fmt: skip
-def test_operation_cost_is_independent_of_store_size(operation):
+def test_cpu_work_per_operation_is_independent_of_store_size(operation):
     def count_lines_run(size):
         node = SteppedNode()
         for number in range(size):

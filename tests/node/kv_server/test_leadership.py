@@ -22,18 +22,18 @@ def send_role(node, name, term, leader_id):
 
 
 @pytest.mark.parametrize("known_leadership", [(), (0, 0), (TERM, 0), (TERM, NODE_ID + 1), (TERM + 1, NODE_ID)])
-def test_poll_with_outdated_leader_returns_immediately(known_leadership):
+def test_leadership_poll_with_outdated_leader_returns_immediately(known_leadership):
     node = SteppedNode()
     wait_argument = (60_000,) if known_leadership else ()
     assert node.call("leadership_poll", *known_leadership, *wait_argument)[2:] == (NODE_ID, TERM, "leader")
 
 
-def test_poll_without_wait_returns_unchanged_leader():
+def test_leadership_poll_without_wait_returns_unchanged_leader():
     node = SteppedNode()
     assert node.call("leadership_poll", TERM, NODE_ID)[2:] == (NODE_ID, TERM, "leader")
 
 
-def test_poll_returns_unchanged_leader_at_deadline():
+def test_leadership_poll_returns_unchanged_leader_at_deadline():
     node = SteppedNode()
     short_poll = node.send("leadership_poll", TERM, NODE_ID, 300)
     long_poll = node.send("leadership_poll", TERM, NODE_ID, 500)
@@ -52,7 +52,7 @@ def test_poll_returns_unchanged_leader_at_deadline():
     assert len(node.pop_replies(unbounded_poll)) == 1
 
 
-def test_term_or_leader_change_completes_each_poll_once():
+def test_term_or_leader_change_completes_each_leadership_poll_once():
     node = SteppedNode()
     for name, term, leader_id in (("follower", 3, 0), ("follower", 3, 7), ("follower", 4, 7)):
         known_leadership = node.call("leadership_poll")
@@ -67,7 +67,7 @@ def test_term_or_leader_change_completes_each_poll_once():
     assert [node.pop_replies(poll) for poll in polls] == [[], [], []]
 
 
-def test_role_change_alone_does_not_complete_poll():
+def test_leadership_poll_ignores_role_change_with_same_term_and_leader():
     node = SteppedNode()
     send_role(node, "follower", 2, 0)
     poll = node.send("leadership_poll", 2, 0, 60_000)
@@ -78,7 +78,7 @@ def test_role_change_alone_does_not_complete_poll():
     assert node.pop_replies(poll)[0][7:] == (0, 3, "candidate")
 
 
-def test_leader_step_down_completes_poll_with_no_leader():
+def test_leader_step_down_completes_leadership_poll_with_no_leader():
     node = SteppedNode()
     poll = node.send("leadership_poll", TERM, NODE_ID, 60_000)
     node.send("put", "/a", b"1", timeout_ms=60_000)
@@ -90,7 +90,7 @@ def test_leader_step_down_completes_poll_with_no_leader():
     assert reported_role != "leader"
 
 
-def test_polls_beyond_quota_are_rejected():
+def test_leadership_polls_beyond_quota_are_rejected():
     node = SteppedNode(replace(Config(), waiting_max_commands=2))
     for _ in range(2):
         node.send("leadership_poll", TERM, NODE_ID, 200)

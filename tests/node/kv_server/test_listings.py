@@ -54,9 +54,9 @@ def test_lock_list_is_truncated_at_page_size():
     assert list_locks(node, "/c") == ([("/c", "/c/1", 0)], True)
 
 
-def test_truncated_lock_scan_reports_true_holder(monkeypatch):
+def test_lock_list_cut_off_by_scan_limit_reports_correct_holder(monkeypatch):
     for module in (locks, service):
-        monkeypatch.setattr(module, "MAX_LIST_WORK", 5)
+        monkeypatch.setattr(module, "MAX_LOCK_LIST_WORK_UNITS", 5)
     node = node_with_leases(10)
     for lease in (10, 1):
         node.call("lock", "/a", lease)
@@ -87,7 +87,7 @@ def test_lock_list_is_rejected_before_catch_up(tmp_path):
     assert node.replies(1)[0][0] == NoLeader.code
 
 
-def test_lease_page_stops_at_id_limits_of_old_clients():
+def test_lease_list_page_ends_before_ids_too_large_for_old_clients():
     """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients higher IDs."""
     node = node_with_leases(1)
     node.machine.feature_level = 3

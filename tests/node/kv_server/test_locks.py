@@ -70,7 +70,7 @@ def test_waiter_with_deleted_key_never_gets_lock(node):
     assert node.call("range", LOCK_NAME)[2] == ()
 
 
-def test_waiter_keeps_waiting_when_only_predecessor_leaves(node):
+def test_waiter_keeps_waiting_if_predecessor_leaves_but_holder_remains(node):
     node.call("lock", LOCK_NAME, 2)
     third_request = node.send("lock", LOCK_NAME, 3, 10_000)
     node.settle()
@@ -91,7 +91,7 @@ def test_leader_loss_fails_waiters_as_uncertain(node):
     assert take_response(node, second_request)[0] == Uncertain.code
 
 
-def test_delayed_duplicate_does_not_reacquire_released_lock(node):
+def test_delayed_duplicate_request_does_not_reacquire_released_lock(node):
     """The client got no response from that node, acquired the lock through another, and has since deleted its key."""
     min_revision = (CLUSTER_ID, node.kv.replica.machine.revision)
     assert node.call("lock", LOCK_NAME, 2, min_revision=min_revision)[0] == 0
@@ -100,7 +100,7 @@ def test_delayed_duplicate_does_not_reacquire_released_lock(node):
     assert f"{LOCK_NAME}/2" not in node.kv.replica.machine.history.records
 
 
-def test_overloaded_waiter_fails_as_uncertain(node, monkeypatch):
+def test_enqueued_lock_request_beyond_quota_fails_as_uncertain(node, monkeypatch):
     """The key is already in the queue. A client that saw a rejection would hold the lock unknowingly."""
     monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
     assert node.call("lock", LOCK_NAME, 2, 10_000)[0] == Uncertain.code

@@ -3,7 +3,7 @@
 from stepped_kv import SteppedKv
 
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.kv_server.admin import CHANGE_TIMEOUT_MS, QUERY_RETRY_MS
+from danube_raft.node.kv_server.admin import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
 
 
@@ -12,14 +12,14 @@ def test_member_query_is_resent_but_member_change_is_not(tmp_path):
     node.serve()
     node.send_and_run("members", 1)
     node.send_and_run("change_members", 2, "remove", "a:1")
-    for _ in range(1 + CHANGE_TIMEOUT_MS // QUERY_RETRY_MS):
-        node.advance(QUERY_RETRY_MS)
+    for _ in range(1 + MEMBER_CHANGE_TIMEOUT_MS // MEMBER_QUERY_RETRY_MS):
+        node.advance(MEMBER_QUERY_RETRY_MS)
     sent_operations = [request.request[0] for request in node.pop_sent(LeaderRequest)]
     assert (sent_operations.count("change_members"), sent_operations.count("members") > 1) == (1, True)
     assert node.replies(2)[0][0] == Uncertain.code
 
 
-def test_change_rejected_as_overloaded_is_not_sent(tmp_path):
+def test_member_change_rejected_as_overloaded_is_not_sent_to_leader(tmp_path):
     node = SteppedKv(tmp_path, waiting_max_commands=8)
     node.serve()
     for request_id in range(1, 12):

@@ -31,7 +31,7 @@ def iterations_until_idle(node):
     return node.kv.replica.iterations - initial_iterations
 
 
-def test_rejected_transactions_consume_iteration_budget(tmp_path):
+def test_rejected_transactions_consume_read_budget_of_loop_iteration(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     for number in (1, 2):
@@ -111,7 +111,7 @@ def test_queued_reads_of_closed_connection_are_dropped():
     assert len(node.replies[ENVELOPE]) == 50
 
 
-def test_historical_page_scan_spans_several_iterations():
+def test_long_scan_at_past_revision_spans_several_loop_iterations():
     """The read has to skip ten thousand keys that did not exist at that revision."""
     node = node_with_keys(1, turn_work_max=10_000)
     revision = node.machine.revision

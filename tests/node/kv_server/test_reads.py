@@ -4,7 +4,7 @@ import pytest
 from stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
 
 from danube_raft import errors
-from danube_raft.node.kv_server.reads import READ_RETRY_MS
+from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.wire import local
 
 APPLIED_ENTRIES = 5
@@ -69,7 +69,7 @@ def test_stale_read_ignores_min_revision(node):
     assert succeeded_ids(node, 1) == [1]
 
 
-def test_linearizable_reads_share_round_and_wait_for_index(node):
+def test_linearizable_reads_share_one_read_index_and_wait_until_applied(node):
     node.send("get", 1, "/k1", consistency="linearizable")
     node.send("get", 2, "/k1", consistency="linearizable")
     node.tick()
@@ -80,7 +80,7 @@ def test_linearizable_reads_share_round_and_wait_for_index(node):
     assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_read_does_not_join_round_already_sent(node):
+def test_linearizable_read_does_not_join_read_index_already_sent(node):
     """The round's index may be older than a write that finished before the read began."""
     send_linearizable_reads(node, 1, 2)
     first_round, second_round = node.pop_sent(local.ReadIndex)
@@ -90,10 +90,10 @@ def test_read_does_not_join_round_already_sent(node):
     assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_lost_round_is_retried_and_late_reply_ignored(node):
+def test_lost_read_index_request_is_retried_and_late_reply_ignored(node):
     send_linearizable_reads(node, 1)
     (first_round,) = node.pop_sent(local.ReadIndex)
-    node.advance(READ_RETRY_MS)
+    node.advance(READ_INDEX_RETRY_MS)
     (second_round,) = node.pop_sent(local.ReadIndex)
     assert second_round != first_round
     node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES))
@@ -102,7 +102,7 @@ def test_lost_round_is_retried_and_late_reply_ignored(node):
     assert succeeded_ids(node, 1) == [1]
 
 
-def test_term_change_moves_reads_to_new_round(node):
+def test_term_change_moves_pending_reads_to_new_read_index_request(node):
     send_linearizable_reads(node, 1)
     (first_round,) = node.pop_sent(local.ReadIndex)
     node.receive_from_consensus(FOLLOWER._replace(term=2))
@@ -114,20 +114,20 @@ def test_term_change_moves_reads_to_new_round(node):
 
 
 def test_unconfirmed_linearizable_read_fails_with_no_leader(node):
-    send_linearizable_reads(node, 1, timeout_ms=2 * READ_RETRY_MS + 10)
+    send_linearizable_reads(node, 1, timeout_ms=2 * READ_INDEX_RETRY_MS + 10)
     for _ in range(2):
         (read_index,) = node.pop_sent(local.ReadIndex)
         node.receive_from_consensus(local.ReadReady(read_index.id, -1))
-        node.advance(READ_RETRY_MS)
+        node.advance(READ_INDEX_RETRY_MS)
     assert node.replies(1) == []
     node.advance(10)
     assert error_code(node, 1) == errors.NoLeader.code
     node.pop_sent(local.ReadIndex)
-    node.advance(5 * READ_RETRY_MS)
+    node.advance(5 * READ_INDEX_RETRY_MS)
     assert node.pop_sent(local.ReadIndex) == [], "no read waits for another round"
 
 
-def test_confirmed_read_times_out_if_index_is_not_applied(node):
+def test_linearizable_read_times_out_if_read_index_is_not_applied(node):
     send_linearizable_reads(node, 1, timeout_ms=100)
     (read_index,) = node.pop_sent(local.ReadIndex)
     node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))

@@ -85,7 +85,7 @@ def test_slow_kv_server_is_logged_as_apply_stage(log_lines):
     assert log_lines == ["slow request: put took 1200 ms, 1200 ms of it committed, not applied"]
 
 
-def test_leaderless_write_is_logged_as_leader_stage(log_lines):
+def test_leaderless_write_is_logged_as_waiting_for_leader(log_lines):
     node = serving_node()
     node.paused.update((CONSENSUS, LOG))
     node.kv.receive(CONSENSUS, Role("follower", 3, 0, 0, node.now, 0), node.now)
@@ -95,21 +95,21 @@ def test_leaderless_write_is_logged_as_leader_stage(log_lines):
     assert log_lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader to accept the proposal"]
 
 
-def test_uncertain_write_is_logged_once_at_deadline(log_lines):
+def test_timed_out_write_is_logged_as_slow_once_at_its_deadline(log_lines):
     node = serving_node()
     node.send("put", "/k", b"v", timeout_ms=2_000)
     pause_process(node, LOG, 3_000)
     assert log_lines == ["slow request: put took 2000 ms, 2000 ms of it proposed, not committed"]
 
 
-def test_unconfirmed_read_is_logged_as_read_index_stage(log_lines):
+def test_read_waiting_for_read_index_is_logged_as_read_index_stage(log_lines):
     node = serving_node()
     node.send("get", "/k", consistency="linearizable")
     pause_process(node, CONSENSUS, 1_100)
     assert log_lines == ["slow request: get took 1100 ms, 1100 ms of it waiting for ReadIndex"]
 
 
-def test_session_read_is_logged_as_revision_stage(log_lines):
+def test_slow_session_read_is_logged_as_waiting_for_revision(log_lines):
     node = serving_node()
     node.send("get", "/k", min_revision=(77, 3))
     node.settle()
@@ -133,7 +133,7 @@ def test_excess_slow_requests_are_logged_as_count(log_lines):
     assert len(log_lines) == LINES_MAX + 1
 
 
-def test_rejected_proposal_is_logged_as_leader_stage(log_lines):
+def test_write_with_rejected_proposal_is_logged_as_waiting_for_leader(log_lines):
     batches = BatchQueue(CONFIG)
     list(batches.leader_changed(has_leader=True, now=0))
     batches.add(command("put", "/k", b"v"), 10, ClientRequest((1, "put", 1), (), 10, 2_000))
@@ -154,14 +154,14 @@ def node_with_confirmed_read(directory):
     return node
 
 
-def test_confirmed_read_is_logged_as_apply_stage(tmp_path, log_lines):
+def test_read_delayed_after_read_index_is_logged_as_waiting_for_apply(tmp_path, log_lines):
     node = node_with_confirmed_read(tmp_path)
     node.advance(1_400)
     node.commit(put(1, "/k"))
     assert log_lines == ["slow request: get took 1500 ms, 1400 ms of it committed, not applied"]
 
 
-def test_timed_out_confirmed_read_is_logged_as_apply_stage(tmp_path, log_lines):
+def test_read_timing_out_after_read_index_is_logged_as_waiting_for_apply(tmp_path, log_lines):
     node = node_with_confirmed_read(tmp_path)
     node.advance(4_900)
     assert log_lines == ["slow request: get took 5000 ms, 5000 ms of it committed, not applied"]

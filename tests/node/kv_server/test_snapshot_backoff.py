@@ -10,7 +10,7 @@ from danube_raft.config import Config
 from danube_raft.node.kv_server.snapshot_scheduler import (
     BACKOFF_FACTOR,
     BACKOFF_MIN_MS,
-    ESTIMATE_MIN_MS,
+    ESTIMATED_BASE_DURATION_MS,
     backoff_ms,
     estimate_duration_ms,
 )
@@ -18,7 +18,7 @@ from danube_raft.wire import local
 
 BACKOFF_MAX_MS = 30_000
 CONFIG = replace(Config(), snapshot_log_bytes=1_000, snapshot_backoff_max_ms=BACKOFF_MAX_MS, snapshot_max_ms=30_000)
-FIRST_BACKOFF_MS = max(BACKOFF_FACTOR * ESTIMATE_MIN_MS, BACKOFF_MIN_MS)
+FIRST_BACKOFF_MS = max(BACKOFF_FACTOR * ESTIMATED_BASE_DURATION_MS, BACKOFF_MIN_MS)
 """The backoff after the start of a node with hardly any state."""
 
 
@@ -54,7 +54,7 @@ def advance_until_due(node):
     [(20, BACKOFF_MIN_MS), (3_000, 3_000 * BACKOFF_FACTOR), (20_000, BACKOFF_MAX_MS)],
     ids=["small", "medium", "large"],
 )
-def test_backoff_is_proportional_to_last_duration(node, duration_ms, expected_backoff_ms):
+def test_backoff_is_proportional_to_last_snapshot_duration(node, duration_ms, expected_backoff_ms):
     """At 10 MB/s of log each second of backoff takes 20 MB of disk, since two snapshots are kept."""
     node.commit(*puts(1, 20))
     advance_until_due(node)
@@ -99,7 +99,7 @@ def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
 
 
 @pytest.mark.parametrize("node_id", [1, 5, 9])
-def test_stagger_delays_fit_into_short_backoff(tmp_path, node_id):
+def test_staggered_snapshot_starts_of_all_members_fit_in_short_backoff(tmp_path, node_id):
     node = SteppedKv(tmp_path, CONFIG, node_id=node_id)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(members(1, *range(1, 10)), *puts(2, 20))

@@ -10,7 +10,7 @@ from stepped_kv import SteppedKv, batch, machine_after, plant_snapshot, put, put
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
-from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.wire import local
@@ -146,7 +146,7 @@ def test_install_ignores_batches_of_earlier_boot_epoch(tmp_path):
     assert node.replies(1)[0][0] == 0
 
 
-def test_expiry_covered_by_snapshot_is_proposed_again_when_due(tmp_path):
+def test_lease_expiry_covered_by_snapshot_is_proposed_again_when_due(tmp_path):
     """No client waits for the command, but the leader's kv-server keeps only one of each kind in flight."""
     node = serving_follower(tmp_path)
     node.receive_from_consensus(local.Role("leader", 2, 1, 0, node.now, 0))
@@ -213,7 +213,7 @@ def test_node_becomes_ready_through_installed_snapshot(tmp_path):
     """The snapshot may cover everything that the leader had committed."""
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), local.Role("follower", 1, 9, 0, 0, 0))
-    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 20))
+    node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, 20))
     assert not node.kv.ready
     install(node, plant_leader_snapshot(tmp_path, *puts(1, 20)))
     assert node.kv.ready

@@ -22,7 +22,7 @@ from stepped_kv import (
 
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.system.forked_job import JobFailure
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.snapshot_file import MAGIC
@@ -33,7 +33,7 @@ from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
 # ---------------------------------------------------------------- startup
 
 
-def test_startup_sends_only_candidates_until_consensus_chooses(tmp_path):
+def test_startup_only_lists_snapshots_until_consensus_chooses_one(tmp_path):
     """An earlier Applied would mean that the state machine is loaded."""
     node = SteppedKv(tmp_path)
     assert [message for edge, message in node.sent if edge == CONSENSUS] == [local.SnapshotsFound(())]
@@ -99,7 +99,7 @@ def test_corrupt_snapshot_is_logged_and_predecessor_loaded(tmp_path, caplog):
     assert restarted_node.machine.applied_index == 30
 
 
-def test_truncated_snapshot_is_not_offered(tmp_path, caplog):
+def test_truncated_snapshot_is_not_offered_for_loading_at_startup(tmp_path, caplog):
     kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     newest.write_bytes(newest.read_bytes()[:-1])
@@ -162,7 +162,7 @@ def test_reads_are_rejected_until_loaded_and_caught_up(tmp_path):
     node = SteppedKv(tmp_path, boot_epoch=2)
     node.send_and_run("get", 1, "/k0")
     node.receive_from_consensus(local.LoadSnapshot(10, 1), FOLLOWER)
-    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 11))
+    node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, 11))
     node.send_and_run("get", 2, "/k0")
     assert [node.replies(number)[0][0] for number in (1, 2)] == [NoLeader.code] * 2
     node.commit(put(11, "/k0", b"new"))
@@ -259,7 +259,7 @@ def test_snapshot_not_matching_log_is_ignored_then_deleted(tmp_path):
     assert node.stored_snapshots() == [(32, 6), (31, 6)]
 
 
-def test_rejected_snapshot_is_retained_once_installed(tmp_path):
+def test_snapshot_skipped_at_startup_is_retained_if_installed_later(tmp_path):
     kv_with_snapshots(tmp_path, 10)
     plant_snapshot(tmp_path, machine_after(*puts(1, 90)))
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, boot_epoch=2)
@@ -352,6 +352,6 @@ def test_close_aborts_snapshot_in_progress(tmp_path):
     node.commit(*puts(1, 2))
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    job = node.kv.snapshots._worker._job
+    job = node.kv.snapshots._job_runner._job
     node.kv.close()
     assert isinstance(job.poll(), JobFailure)

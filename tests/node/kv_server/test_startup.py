@@ -11,9 +11,9 @@ from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_ROUND_ID
-from danube_raft.node.kv_server.handler import PROGRESS_NS
-from danube_raft.node.kv_server.writes import RECORD_BYTES, RECORDS_MIN
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.handler import PROGRESS_INTERVAL_NS
+from danube_raft.node.kv_server.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_ESTIMATED_RECORDS
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
@@ -34,7 +34,7 @@ def test_restarted_node_serves_after_applying_read_index(node, level):
     """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
     node.receive_from_consensus(FOLLOWER)
     node.send_and_run("get", 1, "/k", consistency=level)
-    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, 2))
+    node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, 2))
     node.commit(NOOP)
     assert not node.kv.ready
     assert node.peek(OpenPort) == []
@@ -65,16 +65,16 @@ def test_startup_read_index_is_retried_only_with_leader(node):
     assert node.pop_sent(local.ReadIndex) == []
     node.receive_from_consensus(FOLLOWER)
     assert len(node.pop_sent(local.ReadIndex)) == 1
-    node.receive_from_consensus(local.ReadReady(FIRST_ROUND_ID, -1))
+    node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, -1))
     for _ in ("no leader has confirmed it", "the reply was lost"):
         node.now = node.kv.next_timer()
         node.tick()
         assert len(node.pop_sent(local.ReadIndex)) == 1
-    node.receive_from_consensus(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND_ID, -1))
+    node.receive_from_consensus(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_READ_INDEX_ID, -1))
     node.now += 1_000
     node.tick()
     assert node.pop_sent(local.ReadIndex) == []
-    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 1))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 1))
     assert not node.kv.ready
     node.commit(NOOP)
     assert node.kv.ready
@@ -95,7 +95,7 @@ def test_port_opens_without_leader_and_returns_no_leader(node):
 def test_long_replay_reports_progress(node, monkeypatch):
     """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
     reports = []
-    times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
+    times = iter(range(0, 1_000 * PROGRESS_INTERVAL_NS, PROGRESS_INTERVAL_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     monkeypatch.setattr(node.kv.snapshots.files, "report_progress", lambda: reports.append(node.machine.applied_index))
     node.commit(NOOP, *[put(index, "/k") for index in range(2, 15)])
@@ -106,7 +106,7 @@ def test_large_entry_reports_progress(node, monkeypatch):
     """This also holds for the first entry after a start, and for a state loaded from a snapshot."""
     monkeypatch.setattr(history, "PROGRESS_INTERVAL_KEYS", 2)
     reports = []
-    times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
+    times = iter(range(0, 1_000 * PROGRESS_INTERVAL_NS, PROGRESS_INTERVAL_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     node.commit(NOOP, *[put(index, f"/k{index}") for index in range(2, 26)])
     monkeypatch.setattr(
@@ -121,7 +121,7 @@ def test_client_messages_are_buffered_during_long_apply(node):
 
     Excess messages stay with the sender.
     """
-    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 0))
     unread_messages = [FromClient(ENVELOPE, pack_request("get", request_id, "/k")) for request_id in (1, 2)]
     node.kv.postpone(lambda: (unread_messages.pop(0),) if unread_messages else None)
     assert not unread_messages
@@ -138,10 +138,10 @@ def test_client_messages_are_buffered_during_long_apply(node):
 
 def test_read_heavy_writes_are_split_across_entries(node):
     """An entry is applied without interruption on every replica."""
-    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_ROUND_ID, 0))
+    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 0))
     batch_bytes = node.kv.replica.config.batch_max_bytes
     for steps, fits_one_entry in (((("get", "/a"),), True), ((("range", "/"),), False)):
-        for request_id in range(2 * batch_bytes // (RECORD_BYTES * RECORDS_MIN)):
+        for request_id in range(2 * batch_bytes // (BYTES_CHARGED_PER_VISITED_RECORD * MIN_ESTIMATED_RECORDS)):
             node.send("txn", request_id + 1, (), steps)
         node.tick()
         assert (len(node.pop_sent(local.Propose)) == 1) is fits_one_entry

@@ -8,7 +8,7 @@ from danube_raft.errors import PermissionDenied
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN_KEY_PREFIX, key_of_user, login_key
 from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
-from danube_raft.node.kv_server.access import NO_SENDER
+from danube_raft.node.kv_server.access import MISSING_CREDENTIALS_KEY
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
@@ -42,13 +42,13 @@ def test_token_overrides_certificate_once_auth_is_enabled(node):
         Credentials(False, token, b"app"), Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
     ]  # fmt: skip
     assert [resolve_sender(node, each) for each in credential_cases] == [
-        ANONYMOUS, ANONYMOUS, NO_SENDER, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
+        ANONYMOUS, ANONYMOUS, MISSING_CREDENTIALS_KEY, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
     ]  # fmt: skip
     node.write("auth_enable")
     assert [resolve_sender(node, each) for each in credential_cases] == [
-        NO_SENDER,
+        MISSING_CREDENTIALS_KEY,
         login,
-        NO_SENDER,
+        MISSING_CREDENTIALS_KEY,
         login,
         login,
         key_of_user("a b"),
@@ -56,7 +56,7 @@ def test_token_overrides_certificate_once_auth_is_enabled(node):
     ]
 
 
-def test_forwarded_credentials_are_ignored_from_users(node):
+def test_credentials_forwarded_by_ordinary_user_are_ignored(node):
     key = node.add_user("user")
     assert resolve_sender(node, Credentials(True, name=b"root"), key) == key
 
@@ -104,7 +104,7 @@ def test_user_may_read_only_itself_and_its_roles(node):
     assert [node.replies(request_id)[0][0] for request_id in range(1, 6)] == [0, 0, *[PermissionDenied.code] * 3]
 
 
-def test_range_watch_needs_its_range_and_closes_on_revocation(node):
+def test_range_watch_needs_read_permission_and_closes_on_revocation(node):
     key = node.add_user("app")
     node.write("role_add", "role")
     node.write("user_grant_role", "app", "role")

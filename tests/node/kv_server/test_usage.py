@@ -11,7 +11,7 @@ from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
-from danube_raft.node.kv_server.admin import USAGE_IDLE_MS
+from danube_raft.node.kv_server.admin import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.node.supervisor.backups import BACKUP_LEASE_ID
 from danube_raft.wire.client import pack_request
 
@@ -59,7 +59,7 @@ def test_load_is_counted_by_client_and_by_prefix(node):
     assert table_rows(report, "prefixes", *columns) == {
         "/topics/a/": (4, 3, 0, 0),
         "/brokers/": (1, 0, 1, 0),
-        usage.ALL_KEYS: (1, 0, 0, 0),
+        usage.ALL_KEYS_ROW: (1, 0, 0, 0),
         "/topics/": (1, 0, 0, 1),
     }
     sizes = table_rows(report, "clients", "received_bytes", "sent_bytes")
@@ -84,8 +84,13 @@ def test_long_poll_is_counted_on_response_and_not_ranked_slow(node):
     assert [(each["op"], each["key"]) for each in report["slowest"]] == [("put", "/topics/a/1")]
 
 
-def test_tables_are_bounded_and_totals_stay_correct(node, monkeypatch):
-    for limit, value in (("ROWS_MAX", 10), ("REPORTED_ROWS", 2), ("CONNECTIONS_MAX", 50), ("WEIGHT_MAX", 1)):
+def test_usage_tables_are_bounded_and_totals_stay_correct(node, monkeypatch):
+    for limit, value in (
+        ("MAX_TABLE_ROWS", 10),
+        ("REPORTED_ROWS", 2),
+        ("MAX_CACHED_SENDERS", 50),
+        ("MAX_SAMPLE_WEIGHT", 1),
+    ):
         monkeypatch.setattr(usage, limit, value)
     for number in range(200):
         node.send("get", f"/{number}/a/b", envelope=etcd_envelope(f"host{number}"))
@@ -97,10 +102,10 @@ def test_tables_are_bounded_and_totals_stay_correct(node, monkeypatch):
     for table in ("clients", "prefixes"):
         assert len(report[table]) <= 3 * 2 + 1
         assert sum(row["requests"] for row in report[table]) == 200
-    assert len(report["slowest"]) == usage.SLOWEST_COUNT
+    assert len(report["slowest"]) == usage.MAX_SLOWEST_REQUESTS
 
 
-def test_usage_keeps_no_reference_to_envelope(node):
+def test_usage_statistics_keep_no_reference_to_message_envelope(node):
     """A client chooses its middle frame, which may have megabytes."""
     frame = bytes(1_000)
     initial_refcount = sys.getrefcount(frame)
@@ -111,7 +116,7 @@ def test_usage_keeps_no_reference_to_envelope(node):
 
 
 def test_counting_stops_without_usage_requests(node):
-    node.advance(USAGE_IDLE_MS - 1)
+    node.advance(USAGE_IDLE_TIMEOUT_MS - 1)
     assert node.kv.replica.replies.usage is not None
     node.advance(1)
     node.call("get", "/a")
@@ -153,19 +158,21 @@ def test_backup_lease_conflict_is_not_counted_as_error(node):
 # ---------------------------------------------------------------- sampling
 
 
-def test_counts_are_exact_at_low_rate_after_burst(node):
+def test_usage_counts_are_exact_at_low_request_rate_after_burst(node):
     for _ in range(2_000):
         node.send("get", "/burst/a")
     for _ in range(3):
-        node.advance(usage.PERIOD_MS)
+        node.advance(usage.SAMPLING_PERIOD_MS)
         for number in range(15):
             node.send("get", f"/{number}/a")
     counts = table_rows(read_usage(node), "prefixes", "requests")
     assert [counts[f"/{number}/"] for number in range(15)] == [(3,)] * 15
-    assert abs(counts["/burst/"][0] - 2_000) < usage.WEIGHT_MAX
+    assert abs(counts["/burst/"][0] - 2_000) < usage.MAX_SAMPLE_WEIGHT
 
 
-@pytest.mark.parametrize("period", [2, 3, 16, usage.WEIGHT_MAX - 1, usage.WEIGHT_MAX, 2 * usage.WEIGHT_MAX])
+@pytest.mark.parametrize(
+    "period", [2, 3, 16, usage.MAX_SAMPLE_WEIGHT - 1, usage.MAX_SAMPLE_WEIGHT, 2 * usage.MAX_SAMPLE_WEIGHT]
+)
 def test_sampling_is_unbiased_for_periodic_pattern(period):
     weights, sums = usage.sample_weights(Random(period)), [0] * period
     rounds = 10_000
@@ -174,14 +181,14 @@ def test_sampling_is_unbiased_for_periodic_pattern(period):
             sums[position] += next(weights)
     # A sum has a standard deviation of at most 8 % of `rounds`.
     assert all(abs(each - rounds) < 0.32 * rounds for each in sums)
-    assert abs(sum(sums) - rounds * period) < usage.WEIGHT_MAX
+    assert abs(sum(sums) - rounds * period) < usage.MAX_SAMPLE_WEIGHT
 
 
 def test_sampling_keeps_errors_and_large_messages_exact(node):
     for number in range(4_000):
         node.send("put", "/hot/a" if number % 4 else "/warm/a", bytes(100), envelope=etcd_envelope("writer"))
         if number % 1_000 == 999:
-            node.send("put", "/large/a", bytes(usage.LARGE_BYTES), envelope=etcd_envelope("uploader"))
+            node.send("put", "/large/a", bytes(usage.LARGE_MESSAGE_BYTES), envelope=etcd_envelope("uploader"))
             node.settle()
             node.send("get", "/large/a", envelope=etcd_envelope("downloader"))
             node.send("get", "/future/a", 1_000_000, envelope=etcd_envelope("mistaken"))
@@ -191,7 +198,7 @@ def test_sampling_keeps_errors_and_large_messages_exact(node):
     assert prefixes["/warm/"] == pytest.approx((1_000, 1_000, 1_000 * 125), rel=0.4)
     clients = table_rows(report, "clients", "writes", "errors", "sent_bytes")
     assert clients["uploader"][0] == clients["mistaken"][1] == 4
-    assert clients["downloader"][2] == pytest.approx(4 * usage.LARGE_BYTES, rel=0.01)
+    assert clients["downloader"][2] == pytest.approx(4 * usage.LARGE_MESSAGE_BYTES, rel=0.01)
 
 
 def count_calls_for_puts(node, count):
@@ -214,7 +221,7 @@ def count_calls_for_puts(node, count):
     return calls
 
 
-def test_counting_adds_few_function_calls_to_a_put(node):
+def test_usage_counting_adds_few_function_calls_to_a_put(node):
     """Drawing the two weights and measuring the response are three cheap calls. The samples add the rest."""
     count = 5_000
     assert count_calls_for_puts(node, count) - count_calls_for_puts(SteppedNode(), count) < 6 * count

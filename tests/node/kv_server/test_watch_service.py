@@ -13,7 +13,7 @@ from danube_raft.node.handler import (
     FromClient,
     pack_caller,
 )
-from danube_raft.node.kv_server.watches import NOTIFY_RETRY_MS
+from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire.client import pack_request
 
 
@@ -26,18 +26,18 @@ def node(tmp_path):
     return node
 
 
-def test_closed_slow_connection_leaves_no_timer(node):
+def test_closing_overflowed_watch_connection_cancels_error_retry_timer(node):
     """A timer that stayed in the past would keep the process busy permanently."""
-    node.advance(NOTIFY_RETRY_MS // 2)
+    node.advance(OVERFLOW_ERROR_RETRY_MS // 2)
     node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
-    node.advance(10 * NOTIFY_RETRY_MS)
+    node.advance(10 * OVERFLOW_ERROR_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0]
 
 
 def test_slow_connection_gets_one_overloaded_error(node):
-    node.advance(2 * NOTIFY_RETRY_MS)
+    node.advance(2 * OVERFLOW_ERROR_RETRY_MS)
     node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]), node.now)
-    node.advance(10 * NOTIFY_RETRY_MS)
+    node.advance(10 * OVERFLOW_ERROR_RETRY_MS)
     assert [status for status, *_ in node.replies(5)] == [0, errors.Overloaded.code]
 
 
@@ -75,7 +75,7 @@ def test_progress_marks_are_withheld_without_leader(tmp_path):
     assert len(node.replies(1)) == 2
 
 
-def test_etcd_port_gets_marks_and_positions_without_leader(tmp_path):
+def test_etcd_port_gets_watch_progress_and_positions_without_leader(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))

@@ -19,9 +19,9 @@ from stepped_kv import CLUSTER_ID, SMALL_LIMITS, SteppedKv, chain, puts
 
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
-from danube_raft.node.kv_server.digests import DIGEST_CHILD, hash_state
+from danube_raft.node.kv_server.digests import DIGEST_PROCESS_NAME, hash_state
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system import forked_job
 from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.snapshot_store import SnapshotDir
@@ -39,7 +39,7 @@ def until(condition):
 
 
 def fork_snapshot_job(files, machine):
-    return ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, files, machine))
+    return ForkedJob(SNAPSHOT_PROCESS_NAME, partial(write_snapshot, files, machine))
 
 
 def await_snapshot(job):
@@ -118,7 +118,7 @@ def test_child_deletes_old_snapshots(files, tmp_path):
         job = fork_snapshot_job(files, machine)
         job.send_input(chain(machine.applied_index))
         meta = await_snapshot(job)
-        files._retained = (meta, *files._retained[:1])
+        files._retained_snapshots = (meta, *files._retained_snapshots[:1])
     assert sorted(path.name[-6:] for path in tmp_path.iterdir()) == ["3.snap", "4.snap"]
 
 
@@ -313,7 +313,7 @@ def test_kv_server_cleans_up_after_killed_child(tmp_path):
 def test_digest_captures_state_at_fork():
     machine = populated_machine()
     expected_digest = hashlib.sha256(encode_snapshot(machine)).digest()
-    job = ForkedJob(DIGEST_CHILD, partial(hash_state, machine))
+    job = ForkedJob(DIGEST_PROCESS_NAME, partial(hash_state, machine))
     assert job.pid > 0
     machine.history.records.clear()
     job.send_input(b"go")
@@ -323,7 +323,7 @@ def test_digest_captures_state_at_fork():
 
 def test_digest_child_is_named_and_can_be_killed(monkeypatch):
     monkeypatch.setattr(forked_job, "encode", lambda _: iter(lambda: b"more", b""))
-    job = ForkedJob(DIGEST_CHILD, partial(hash_state, populated_machine()))
+    job = ForkedJob(DIGEST_PROCESS_NAME, partial(hash_state, populated_machine()))
     job.send_input(b"go")
     child = psutil.Process(job.pid)
     until(lambda: child.name() == "dr-digest")

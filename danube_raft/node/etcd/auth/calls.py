@@ -66,8 +66,8 @@ RETRY_DELAY_S: Final = 0.1
 MAX_LOGIN_REQUEST_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""
 _LOGIN_FAILED_ERROR: Final = Status.INVALID_ARGUMENT, "authentication failed, invalid user ID or password"
-_USER_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_USER]
-_ROLE_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_ROLE]
+_USER_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_SUCH_USER]
+_ROLE_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_SUCH_ROLE]
 _ROOT_PERMISSION: Final = PermissionRow(key=b"", range_end=accounts.UNBOUNDED_END, access=FULL_ACCESS)
 
 
