@@ -51,6 +51,8 @@ SPECIAL_METHODS = {
     "__contains__", "__len__", "__bool__", "__index__",
 }  # fmt: skip
 """Methods behind `with`, `for`, `in` and the like."""
+RECORDED_MEANINGS = {"SUCCESS": "fine"}
+"""An exit code's meaning is the name of its constant. For a renamed constant, this is the name in the fixtures."""
 INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others", "to_wire", "else_steps"}
 """Members that only the client itself uses, to encode and decode messages."""
 
@@ -170,7 +172,7 @@ def _command_line():
     items = dict(_command(main.get_command(main.app), None, main.NAME))
     for name, value in vars(exit_codes).items():
         if name.isupper() and type(value) is int:
-            items[f"exit code {value}"] = {"meaning": name.lower().replace("_", " ")}
+            items[f"exit code {value}"] = {"meaning": RECORDED_MEANINGS.get(name, name.lower().replace("_", " "))}
     return items
 
 
