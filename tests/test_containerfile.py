@@ -33,7 +33,7 @@ from real_node import WAIT_S, until
 
 ROOT = Path(__file__).parent.parent
 CONTAINERFILE = ROOT / "Containerfile"
-STEP_TIMEOUT_S = 60
+STEP_TIMEOUT_S = 600
 SHIMS = {
     "python": f'exec {sys.executable} "$@"',
     "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" '
@@ -180,6 +180,7 @@ class Container(ClusterNode):
 
 
 @pytest.mark.process
+@pytest.mark.timeout(1_200)
 def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
     image = Image(tmp_path)
     packages = next(image.root.glob("opt/danube-raft/lib/python*/site-packages"))

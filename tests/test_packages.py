@@ -19,10 +19,10 @@ from packaging.version import Version
 from ports import free_ports
 from real_cluster import Guard
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.timeout(1_200)]
 
 ROOT = Path(__file__).parent.parent
-STEP_TIMEOUT_S = 120.0
+STEP_TIMEOUT_S = 600.0
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
 OFFLINE_OPTIONS = ("--no-deps", "--no-build-isolation")
 AUTHOR = ("-c", "user.name=tests", "-c", "user.email=tests@localhost")

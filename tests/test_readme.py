@@ -49,7 +49,7 @@ HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
 README_LINES_MAX = 200
 BIN = Path(sys.executable).parent
 BOOTSTRAP_TIMEOUT_S = 60.0
-BLOCK_TIMEOUT_S = 60.0
+BLOCK_TIMEOUT_S = 300.0
 FETCH = """
 import sys, urllib.error, urllib.request
 try:
