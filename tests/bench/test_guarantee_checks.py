@@ -25,14 +25,14 @@ def initial_owners():
     return owners
 
 
-def test_topic_owners_accept_move_within_one_revision():
+def test_topic_owner_check_accepts_owner_change_within_one_revision():
     owners = initial_owners()
     owners.apply([DELETE, PUT])
     assert (owners.count("broker1"), owners.count("broker2")) == (0, 1)
 
 
 @pytest.mark.parametrize("event", [PUT, DELETE])
-def test_topic_owners_reject_topic_with_two_owners_or_none(event):
+def test_topic_owner_check_rejects_topic_with_two_owners_or_none(event):
     """A move with a separate put and delete would produce such a revision."""
     with pytest.raises(GuaranteeViolation, match="revision 7"):
         initial_owners().apply([event])
@@ -61,6 +61,6 @@ def test_slow_watcher_check_allows_only_compacted_gaps():
         check_slow_watcher_output(["event 2", "compacted 7", "event 9"])
 
 
-def test_latencies_include_write_started_before_the_interval():
+def test_interval_latencies_include_write_in_flight_at_its_start():
     writes = [Write(1.0, 0.5, 7), Write(1.9, 3.0, 8), Write(2.5, 0.1, 9), Write(3.0, 0.2, 10)]
     assert latencies_between(writes, started_at=2.0, ended_at=3.0) == [0.1, 3.0]

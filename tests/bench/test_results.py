@@ -30,23 +30,23 @@ def first_row_cells(text):
     return [cell.strip() for cell in text.splitlines()[2].strip("|").split("|")]
 
 
-def test_ratios_are_computed_within_each_round():
+def test_ratios_to_etcd_are_computed_within_each_benchmark_round():
     results = make_results([100, 400, 900], [200, 100, 300], "ops_per_s")
     assert first_row_cells(comparison_table(results, [PUT]))[4] == "3.00 (0.50–4.00)"
 
 
-def test_ratio_is_above_one_for_shorter_duration():
+def test_ratio_to_etcd_is_above_one_if_duration_is_shorter():
     step = Step(0, "go", "next-write")
     assert table.ratios(make_results([0.5], [1.5], "next_write_s", step=step), step) == [3]
 
 
-def test_failed_run_is_reported_and_has_no_ratio():
+def test_failed_benchmark_run_is_reported_and_has_no_ratio_to_etcd():
     results = make_results([None, 400], [200, 100], "ops_per_s")
     assert table.ratios(results, PUT) == [4]
     assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.format_tables(results)
 
 
-def test_row_excludes_runs_of_other_clients_and_networks():
+def test_table_row_excludes_runs_with_other_client_or_network_delay():
     results = make_results([100], [], "ops_per_s")
     results.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
     results.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")
@@ -64,7 +64,7 @@ def test_table_cell_shows_median_and_range():
     assert first_row_cells(comparison_table(results, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
 
 
-def test_percentage_below_target_is_marked_missed():
+def test_table_marks_percentage_below_its_target_as_missed():
     row = TargetRow("kept", "%", "put-1", "kept", 85, is_higher_better=True)
     assert first_row_cells(standalone_table(make_results([84.0], [], "kept"), [row])) == [
         "kept",
@@ -118,6 +118,6 @@ def test_chart_draws_one_line_per_system_within_frame():
     assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{svg_namespace}text")}
 
 
-def test_performance_page_matches_recorded_comparison():
+def test_performance_docs_match_recorded_benchmark_results():
     results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
     assert table.format_tables(results) in (ROOT / "docs" / "performance.md").read_text()

@@ -70,7 +70,7 @@ def test_mutant_applies_to_source_and_compiles(path):
     assert all((ROOT / test).is_file() for test in mutant.tests)
 
 
-def test_caught_by_names_an_existing_test_or_a_seed():
+def test_mutant_caught_by_field_names_an_existing_test_or_a_seed():
     """Collects the tests, because `caught_by` may include the ID of a parameter set."""
     mutants = [load(path) for path in mutant_files()]
     test_ids = {mutant.name: mutant.caught_by for mutant in mutants if not re.fullmatch(r"seed \d+", mutant.caught_by)}
@@ -112,7 +112,7 @@ def test_invalid_mutant_file_is_rejected(tmp_path, text, message):
 
 
 @pytest.mark.parametrize("old", ["no such text", "voters"])
-def test_change_without_exactly_one_match_is_rejected(old):
+def test_mutation_is_rejected_unless_its_text_matches_exactly_once(old):
     with pytest.raises(BadMutant, match="times in"):
         mutated_sources(majority_mutant("")._replace(changes=(Change(QUORUM_FILE, old, ""),)), ROOT)
 
@@ -159,7 +159,7 @@ def _interruptible():
 
 
 @pytest.mark.usefixtures("_interruptible")
-def test_ctrl_c_kills_running_trials(tmp_path):
+def test_ctrl_c_kills_running_mutant_trials(tmp_path):
     looping_mutant = write_mutant(tmp_path, "    while True:\n        majority = 1\n")
     with subprocess.Popen(
         [*COMMAND, looping_mutant, "--only", "unit", "--tests", QUORUM_TESTS],

@@ -18,7 +18,7 @@ from tests.simulator.workers import Campaign, print_line, run_campaign, run_work
 
 DEFAULT_SEED_COUNT = 100
 """The number of seeds if neither a count nor a duration is given."""
-UNLIMITED = 1 << 40
+UNLIMITED_SEED_COUNT = 1 << 40
 
 
 def main(arguments=None):
@@ -42,8 +42,8 @@ def main(arguments=None):
     return run_campaign(campaign)
 
 
-def _run_single_seed(options, trace):
-    result = run_seed(options, print_line if trace else None)
+def _run_single_seed(options, should_print_trace):
+    result = run_seed(options, print_line if should_print_trace else None)
     if isinstance(result, Report):
         print_line(_format_report(result))
         return 0
@@ -53,7 +53,7 @@ def _run_single_seed(options, trace):
 
 def _format_report(report):
     return (
-        f"seed {report.seed}: {report.nodes} nodes, {report.virtual_s:.1f} virtual s, {report.succeeded} of "
+        f"seed {report.seed}: {report.nodes} nodes, {report.virtual_s:.1f} virtual s, {report.succeeded_operations} of "
         f"{report.operations} operations succeeded, {report.elections} elections, trace {report.trace_digest}"
     )
 
@@ -99,7 +99,7 @@ def _parse_arguments(arguments):
         parser.error("--seeds, --seconds and --minutes must be positive")
     if parsed_args.seeds is None:
         parsed_args.seeds = (
-            UNLIMITED if parsed_args.minutes else 1 if parsed_args.seed is not None else DEFAULT_SEED_COUNT
+            UNLIMITED_SEED_COUNT if parsed_args.minutes else 1 if parsed_args.seed is not None else DEFAULT_SEED_COUNT
         )
     if (parsed_args.trace or parsed_args.faults is not None) and parsed_args.seeds != 1:
         parser.error("--trace and --faults require a single --seed")
@@ -109,7 +109,7 @@ def _parse_arguments(arguments):
 
 
 def _parse_fault_numbers(text):
-    return () if text == "none" else tuple(sorted(int(word) for word in text.split(",")))
+    return () if text == "none" else tuple(sorted(int(number_text) for number_text in text.split(",")))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@
 """
 
 from danube_raft.client.core.session import ClientSession
-from tests.simulator.settings import FIRST_CONCURRENT_TASK, FIRST_WATCHER
+from tests.simulator.settings import FIRST_CONCURRENT_TASK_NUMBER, FIRST_WATCHER_NUMBER
 
 SHARED_SESSION_CHANCE = 0.25
 """The fraction of simulations in which clients share sessions."""
@@ -46,34 +46,36 @@ class Applications:
 
     def __init__(self, settings, make_rng):
         self._make_rng = make_rng
-        self._group_by_client = _group_clients(make_rng("programs"), settings.clients, settings.watchers)
-        self._by_number = {}
+        self._first_client_by_client = _group_clients(make_rng("programs"), settings.clients, settings.watchers)
+        self._applications_by_number = {}
 
     @property
     def all(self):
-        return list(self._by_number.values())
+        return list(self._applications_by_number.values())
 
     def for_client(self, client):
-        number = self._group_by_client.get(client, min(client, FIRST_CONCURRENT_TASK))
-        if number not in self._by_number:
-            self._by_number[number] = Application(self._make_rng(f"client {number}"))
-        return self._by_number[number]
+        application_number = self._first_client_by_client.get(client, min(client, FIRST_CONCURRENT_TASK_NUMBER))
+        if application_number not in self._applications_by_number:
+            self._applications_by_number[application_number] = Application(
+                self._make_rng(f"client {application_number}")
+            )
+        return self._applications_by_number[application_number]
 
     @property
     def concurrent_write_count(self):
         """The number of writes that started while their application had another in flight."""
-        return sum(application.concurrent_write_count for application in self._by_number.values())
+        return sum(application.concurrent_write_count for application in self._applications_by_number.values())
 
 
 def _group_clients(rng, client_count, watcher_count):
     """Map each client to the first client of its application. Empty if every client is its own application."""
     if rng.random() >= SHARED_SESSION_CHANCE:
         return {}
-    first_clients = []
-    while len(first_clients) < client_count:
-        first_clients += [len(first_clients)] * rng.choice(CLIENTS_PER_APPLICATION)
-    first_clients = first_clients[:client_count]
+    first_client_numbers = []
+    while len(first_client_numbers) < client_count:
+        first_client_numbers += [len(first_client_numbers)] * rng.choice(CLIENTS_PER_APPLICATION)
+    first_client_numbers = first_client_numbers[:client_count]
     return {
-        **dict(enumerate(first_clients)),
-        **{FIRST_WATCHER + index: first_clients[index % client_count] for index in range(watcher_count)},
+        **dict(enumerate(first_client_numbers)),
+        **{FIRST_WATCHER_NUMBER + index: first_client_numbers[index % client_count] for index in range(watcher_count)},
     }

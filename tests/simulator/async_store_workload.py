@@ -32,15 +32,15 @@ FENCED_PREFIX = f"{ASYNC_STORE_PREFIX}fenced/"
 """The prefix of the keys that the locks protect. Each value is its writer's fencing token."""
 LOCK_NAMES = ("a", "b")
 """The names of the locks, and of the keys that share a lease."""
-LARGE_DELETE_KEY_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
+LARGE_DELETE_KEY_COUNT_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
 """The range of the number of keys in a large delete."""
 MIRROR_PREFIXES = ("/k/", "/", ASYNC_STORE_PREFIX)
 """The prefixes that a mirror may cover."""
 TTL_RANGE_MS = (300, 3_000)
 MEAN_PAUSE_S = 0.2
-FINAL_POLLS, POLL_INTERVAL_S = 100, 0.05
+FINAL_MIRROR_POLL_COUNT, POLL_INTERVAL_S = 100, 0.05
 """The number of final comparisons of a mirror with its change reports, and the pause between them."""
-ABANDON_S = 60
+ABANDON_TIMEOUT_S = 60
 """An upper bound on the time until any request of this workload times out, or any lease expires."""
 
 
@@ -99,7 +99,7 @@ class AsyncStoreApplication:
     def abandon(self, schedule):
         """Cancel the application. Its cleanup runs in `schedule`."""
         self.running = False
-        self._loop.move_to(schedule)
+        self._loop.move_to_schedule(schedule)
         if self._task is not None:
             self._loop.call_soon(self._task.cancel)
 
@@ -130,7 +130,7 @@ class AsyncStoreApplication:
             self.counts["mirrors"] += 1
             while self.running:
                 history.sample(mirror)
-                await self._loop.wait_virtual(self._rng.expovariate(1 / MEAN_PAUSE_S))
+                await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_PAUSE_S))
                 with suppress(errors.DanubeRaftError):
                     await self._rng.choice(
                         (
@@ -152,12 +152,12 @@ class AsyncStoreApplication:
             with suppress(errors.DanubeRaftError):
                 await mirror.wait(await self._store.revision(consistency="linearizable"))
                 self.counts["mirrors_complete"] += 1
-        for _ in range(FINAL_POLLS):
+        for _ in range(FINAL_MIRROR_POLL_COUNT):
             # A report slightly lags its revision, and other clients may still be writing.
             history.sample(mirror)
             if history.is_fully_reported():
                 return
-            await self._loop.wait_virtual(POLL_INTERVAL_S)
+            await self._loop.sleep_virtual_time(POLL_INTERVAL_S)
         raise Violation(f"a mirror reported {history.reported_contents} but contains {history.samples[-1][1]}")
 
     async def _write_and_await_mirror(self, mirror):
@@ -174,8 +174,8 @@ class AsyncStoreApplication:
     async def _revoke_leased_keys(self, _mirror):
         """Revoke a lease with two keys. They are deleted in one revision, which a mirror must report atomically."""
         lease = await self._store.lease_grant(TTL_RANGE_MS[1])
-        for name in LOCK_NAMES:
-            await self._store.put(f"{ASYNC_STORE_PREFIX}{self._host}/{name}", name, lease=lease)
+        for key_suffix in LOCK_NAMES:
+            await self._store.put(f"{ASYNC_STORE_PREFIX}{self._host}/{key_suffix}", key_suffix, lease=lease)
         await self._store.lease_revoke(lease)
 
     async def _delete_many_keys(self, _mirror):
@@ -183,13 +183,13 @@ class AsyncStoreApplication:
         self.counts["large_delete_rounds"] += 1
         prefix = f"{ASYNC_STORE_PREFIX}{self._store._pool.session.client_id}/{self.counts['large_delete_rounds']}/"
         for _ in range(2):
-            count = self._rng.randrange(*LARGE_DELETE_KEY_RANGE)
-            for number in range(count):
-                await self._store.put(f"{prefix}{number}", number)
-            await self._loop.wait_virtual(self._rng.expovariate(1 / MEAN_PAUSE_S))
+            key_count = self._rng.randrange(*LARGE_DELETE_KEY_COUNT_RANGE)
+            for key_number in range(key_count):
+                await self._store.put(f"{prefix}{key_number}", key_number)
+            await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_PAUSE_S))
             deleted_count = await self._store.delete_prefix(prefix)
-            if deleted_count != count:
-                raise Violation(f"{deleted_count} of {count} keys below {prefix} were deleted")
+            if deleted_count != key_count:
+                raise Violation(f"{deleted_count} of {key_count} keys below {prefix} were deleted")
             self.counts["large_deletes"] += 1
 
     async def _acquire_lock(self, _mirror):
@@ -217,7 +217,7 @@ class AsyncStoreApplication:
                 self._loop.pause_for(self._rng.randrange(3 * lock.ttl_ms) * MS)
                 self.counts["lock_holders_paused"] += 1
             await self._write_fenced(name, lock)
-            await self._loop.wait_virtual(self._rng.random() * lock.ttl_ms / 1_000)
+            await self._loop.sleep_virtual_time(self._rng.random() * lock.ttl_ms / 1_000)
 
     async def _write_fenced(self, name, lock):
         outcome = await self._store.txn(when(lock.fence).then(Key(FENCED_PREFIX + name).put(lock.token)))
@@ -233,14 +233,19 @@ class AsyncStoreApplication:
 
 
 class AsyncStoreWorkload:
-    def __init__(self, count, host_count, endpoints, schedule, connections, make_rng):
+    def __init__(self, application_count, host_count, endpoints, schedule, connections, make_rng):
         self._schedule = schedule
         lock_holders = {}
         self.applications = [
             AsyncStoreApplication(
-                number % host_count, endpoints, schedule, connections, make_rng(f"keeper {number}"), lock_holders
+                application_number % host_count,
+                endpoints,
+                schedule,
+                connections,
+                make_rng(f"keeper {application_number}"),
+                lock_holders,
             )
-            for number in range(count)
+            for application_number in range(application_count)
         ]
 
     def start(self):
@@ -258,11 +263,11 @@ class AsyncStoreWorkload:
         """Cancel the applications that are still running, in a separate schedule in which no node responds."""
         schedule = Schedule()
         schedule.now = self._schedule.now
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(link, "time", VirtualTimeModule(schedule))
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(link, "time", VirtualTimeModule(schedule))
             for application in self.applications:
                 application.abandon(schedule)
-            schedule.run_until(schedule.now + ABANDON_S * SECOND)
+            schedule.run_until(schedule.now + ABANDON_TIMEOUT_S * SECOND)
 
     @property
     def counts(self):

@@ -21,12 +21,12 @@ from tests.simulator.schedule import MS
 BROKER_PREFIX = "/shared/"
 """The prefix of all keys that the brokers write."""
 TOPICS_PREFIX = f"{BROKER_PREFIX}topics/"
-COUNT_KEY = f"{BROKER_PREFIX}count"
+SHARED_COUNT_KEY = f"{BROKER_PREFIX}count"
 LEASED_PREFIX = f"{BROKER_PREFIX}held/"
 LOCKS_PREFIX = f"{BROKER_PREFIX}locks/"
 FENCED_PREFIX = f"{BROKER_PREFIX}fenced/"
 """The prefix of the keys that the locks protect. Each value starts with its writer's fencing token."""
-MOVES_COUNTER = "moves"
+TOPIC_MOVES_COUNTER = "moves"
 """The counter that allocates an ID for each topic move."""
 TOPIC_AND_LOCK_NAMES = ("a", "b")
 """Each name is used for one topic and one lock."""
@@ -39,10 +39,10 @@ TTL_RANGE_MS = (300, 2_500)
 class Broker:
     def __init__(self, client):
         self.client = client
-        self.owners = {}
+        self.owner_key_by_topic = {}
         """By topic: the last known owner key."""
-        self.count_value = b""
-        """The last known value of `COUNT_KEY`. Empty if the key did not exist."""
+        self.last_read_count_value = b""
+        """The last known value of `SHARED_COUNT_KEY`. Empty if the key did not exist."""
         self.lease = 0
         self.ttl_ms = 0
         self.held_lock = None
@@ -69,7 +69,7 @@ class BrokerWorkload:
 
     def start(self):
         for broker in self._brokers.values():
-            self._schedule_next(broker)
+            self._schedule_next_request(broker)
 
     def stop(self):
         self._running = False
@@ -83,13 +83,13 @@ class BrokerWorkload:
             self._result_handlers[operation.kind](broker, operation)
             if operation.kind == "lock" and self._rng.random() < 0.2:
                 pause_ms = broker.ttl_ms
-        self._schedule_next(broker, pause_ms)
+        self._schedule_next_request(broker, pause_ms)
 
-    def _schedule_next(self, broker, pause_ms=0):
+    def _schedule_next_request(self, broker, pause_ms=0):
         delay_us = pause_ms * MS + round(self._rng.expovariate(1 / MEAN_PAUSE_US))
-        self._schedule.after(delay_us, self._send_next, broker)
+        self._schedule.after(delay_us, self._send_next_request, broker)
 
-    def _send_next(self, broker):
+    def _send_next_request(self, broker):
         if not self._running or broker.client.is_busy:
             return
         if broker.held_lock is not None and self._rng.random() < 0.5:
@@ -100,7 +100,7 @@ class BrokerWorkload:
         else:
             actions = (
                 self._move_topic,
-                self._increment_count,
+                self._increment_shared_count,
                 self._put_leased_key,
                 self._keep_alive,
                 self._request_lock,
@@ -121,26 +121,28 @@ class BrokerWorkload:
         """Move a topic to a random owner, or create it. If the known owner is outdated, read the current owner."""
         topic = f"{TOPICS_PREFIX}{self._rng.choice(TOPIC_AND_LOCK_NAMES)}/"
         new_owner_key = f"{topic}{self._rng.choice(list(self._brokers))}"
-        owner = broker.owners.get(topic)
+        owner = broker.owner_key_by_topic.get(topic)
         if owner == new_owner_key:
-            self._increment_count(broker)
+            self._increment_shared_count(broker)
             return
         condition = ("empty", topic, True) if owner is None else ("exists", owner, True)
         delete_steps = () if owner is None else (("delete", owner),)
-        then = (
+        then_steps = (
             ("put", new_owner_key, self._unique_value(broker)),
             *delete_steps,
-            ("allocate_id", MOVES_COUNTER, 1),
+            ("allocate_id", TOPIC_MOVES_COUNTER, 1),
             ("range", topic),
         )
-        self._send(broker, "txn", (condition,), then, (("range", topic),))
+        self._send(broker, "txn", (condition,), then_steps, (("range", topic),))
 
-    def _increment_count(self, broker):
-        previous_value = broker.count_value
-        condition = ("value", COUNT_KEY, previous_value) if previous_value else ("exists", COUNT_KEY, False)
+    def _increment_shared_count(self, broker):
+        previous_value = broker.last_read_count_value
+        condition = (
+            ("value", SHARED_COUNT_KEY, previous_value) if previous_value else ("exists", SHARED_COUNT_KEY, False)
+        )
         new_count = int(previous_value.partition(b" ")[0] or 0) + 1
-        put = ("put", COUNT_KEY, self._unique_value(broker, b"%d " % new_count))
-        self._send(broker, "txn", (condition,), (put, ("get", COUNT_KEY)), (("get", COUNT_KEY),))
+        put_step = ("put", SHARED_COUNT_KEY, self._unique_value(broker, b"%d " % new_count))
+        self._send(broker, "txn", (condition,), (put_step, ("get", SHARED_COUNT_KEY)), (("get", SHARED_COUNT_KEY),))
 
     def _on_txn_result(self, broker, operation):
         succeeded, results = operation.result
@@ -148,9 +150,11 @@ class BrokerWorkload:
         self.counts["transactions_succeeded" if succeeded else "transactions_failed"] += 1
         last_step, result = steps[-1], results[-1]
         if last_step[0] == "range":
-            broker.owners = {**broker.owners, last_step[1]: result[0][0][0]} if result[0] else broker.owners
-        elif last_step[1] == COUNT_KEY:
-            broker.count_value = b"" if result[0] is None else result[0][1]
+            broker.owner_key_by_topic = (
+                {**broker.owner_key_by_topic, last_step[1]: result[0][0][0]} if result[0] else broker.owner_key_by_topic
+            )
+        elif last_step[1] == SHARED_COUNT_KEY:
+            broker.last_read_count_value = b"" if result[0] is None else result[0][1]
         else:
             self.counts["fenced_writes" if succeeded else "fenced_off"] += 1
 
@@ -198,18 +202,18 @@ class BrokerWorkload:
 
     def _on_lock_result(self, broker, operation):
         name, lease, *_ = operation.args
-        token, queue_position = operation.result
+        fencing_token, queue_position = operation.result
         self.counts["queued_for_locks"] += queue_position > 0
         if not queue_position:
             self.counts["locks_held"] += 1
-            broker.held_lock = (name, f"{name}/{lease}", token)
+            broker.held_lock = (name, f"{name}/{lease}", fencing_token)
 
-    def _use_lock(self, broker, name, queue_key, token):
+    def _use_lock(self, broker, name, queue_key, fencing_token):
         """Write the key that the lock protects, or release the lock."""
         if self._rng.random() < 0.3:
             broker.held_lock = None
             self._send(broker, "delete", queue_key)
             return
         key = name.replace(LOCKS_PREFIX, FENCED_PREFIX)
-        put = ("put", key, self._unique_value(broker, b"%d " % token))
-        self._send(broker, "txn", (("create_revision", queue_key, token),), (put,), (("get", queue_key),))
+        put_step = ("put", key, self._unique_value(broker, b"%d " % fencing_token))
+        self._send(broker, "txn", (("create_revision", queue_key, fencing_token),), (put_step,), (("get", queue_key),))

@@ -12,7 +12,7 @@ from danube_raft.wire.client import R_REVISION, R_STATUS, SESSION, unpack_replie
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
 
-RECONNECT_US = 20 * MS
+RECONNECT_INTERVAL_US = 20 * MS
 """The pause between connection attempts."""
 
 
@@ -81,10 +81,10 @@ class Client:
         """
         page = self.operations[-1]
         prefix, limit, *_, reverse = page.args
-        _, token, revision = page.result[:3]
-        if token is not None:
-            self.invoke("range", (prefix, limit, token, revision, False, False, reverse), SESSION, timeout_ms)
-        return token is not None
+        _, continue_token, revision = page.result[:3]
+        if continue_token is not None:
+            self.invoke("range", (prefix, limit, continue_token, revision, False, False, reverse), SESSION, timeout_ms)
+        return continue_token is not None
 
     def abandon_operation(self):
         """Stop waiting for the response. The nodes are not notified."""
@@ -121,9 +121,9 @@ class Client:
         wake_at = max(round(call.wait_until * MS) + 1, self._schedule.now)
         self._schedule.at(wake_at, self._advance_call, self._timer_generation)
 
-    def _advance_call(self, generation):
+    def _advance_call(self, timer_generation):
         call = self._call
-        if call is None or generation != self._timer_generation:
+        if call is None or timer_generation != self._timer_generation:
             return
         try:
             attempt = call.next_attempt(self._now_ms())
@@ -135,9 +135,9 @@ class Client:
         else:
             self._send_attempt(self._timer_generation, attempt)
 
-    def _send_attempt(self, generation, attempt):
+    def _send_attempt(self, timer_generation, attempt):
         call = self._call
-        if call is None or generation != self._timer_generation:
+        if call is None or timer_generation != self._timer_generation:
             return
         if self._transmit(self.number, attempt.endpoint, attempt.body):
             self.operations[-1].attempts += 1
@@ -145,9 +145,9 @@ class Client:
             self._schedule_wakeup(call)
         elif self._now_ms() >= attempt.connect_deadline:
             call.on_unreachable(attempt.endpoint, self._now_ms())
-            self._advance_call(generation)
+            self._advance_call(timer_generation)
         else:
-            self._schedule.after(RECONNECT_US, self._send_attempt, generation, attempt)
+            self._schedule.after(RECONNECT_INTERVAL_US, self._send_attempt, timer_generation, attempt)
 
     def _fail(self, error):
         # Any error but a rejection, including a node's fatal error, leaves the outcome unknown.

@@ -8,9 +8,9 @@ from tests.simulator.schedule import MS
 
 WRITES_PER_BURST = 12
 """The number of tasks that start a write at the same instant."""
-PAUSE_US = 20 * MS
+BURST_INTERVAL_US = 20 * MS
 """600 writes per second, so hundreds of later writes complete while a lost write waits for its retry."""
-STRAGGLER_DISTANCE = 256
+STRAGGLER_MIN_LATER_WRITES = 256
 """A pending write is a straggler once this many later writes have started."""
 
 
@@ -39,8 +39,8 @@ class ConcurrentWorkload:
         oldest_pending_write = min(
             (self._last_write_by_task[task.number] for task in self._tasks if task.is_busy), default=self._write_count
         )
-        self.straggler_count += self._write_count - oldest_pending_write >= STRAGGLER_DISTANCE
-        self._schedule.after(PAUSE_US, self.write_burst)
+        self.straggler_count += self._write_count - oldest_pending_write >= STRAGGLER_MIN_LATER_WRITES
+        self._schedule.after(BURST_INTERVAL_US, self.write_burst)
 
     def stop(self):
         self._running = False

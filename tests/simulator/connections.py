@@ -3,13 +3,13 @@
 They model TCP and ZeroMQ, with `client/core/link.py` at one end and `ClientPort` in `node/transport/` at the other:
 
 - Each direction is ordered and lossless while the connection lives. During a partition, messages are queued and
-  delivered later. After `timeout_us`, the connection is dropped, and only the node is notified.
+  delivered later. After `partition_timeout_us`, the connection is dropped, and only the node is notified.
 - Occasionally a connection becomes a *black hole*, as if a firewall had dropped its state. Nothing passes, and the
   client can detect this only by a timeout.
 - A node that stops closes its connections. The client is notified a little later, once it is reachable. Messages in
   flight may be lost, but those that arrive are a prefix of those sent.
 - A node detects a client's state only when it sends to it: the client is disconnected (`ClientDisconnected`), or has
-  not read the last `queue_messages` messages (`ClientQueueFull`). There is no other notification that a client has
+  not read the last `queue_max_messages` messages (`ClientQueueFull`). There is no other notification that a client has
   exited.
 - Identities are never reused, so a node cannot mistake a new connection for an old one.
 """
@@ -20,22 +20,22 @@ from danube_raft.node.handler import ClientDisconnected, ClientQueueFull
 from tests.simulator.schedule import MS, SECOND
 
 LATENCY_US = 200
-RECONNECT_US = 20 * MS
+RECONNECT_INTERVAL_US = 20 * MS
 """The pause between attempts to connect to a closed port."""
-RETRANSMIT_US = 200 * MS
+RETRANSMIT_INTERVAL_US = 200 * MS
 """The pause between retransmissions during a partition."""
-CLOSE_NOTICE_MAX_US = 300 * MS
+CLOSE_NOTIFICATION_MAX_DELAY_US = 300 * MS
 """The maximum delay until a client is notified that its node has stopped."""
 
 
 class Route:
-    """The network path between a client's host and a node. `cuts` has the currently partitioned pairs."""
+    """The network path between a client's host and a node. `partitioned_pairs` has the currently partitioned pairs."""
 
-    __slots__ = ("_cuts", "_host_and_node", "is_black_hole")
+    __slots__ = ("_host_and_node", "_partitioned_pairs", "is_black_hole")
 
-    def __init__(self, client_host, node_id, cuts):
+    def __init__(self, client_host, node_id, partitioned_pairs):
         self._host_and_node = (client_host, node_id)
-        self._cuts = cuts
+        self._partitioned_pairs = partitioned_pairs
         self.is_black_hole = False
 
     def set_node(self, node_id):
@@ -43,11 +43,11 @@ class Route:
 
     @property
     def is_cut(self):
-        return self.is_black_hole or self._host_and_node in self._cuts
+        return self.is_black_hole or self._host_and_node in self._partitioned_pairs
 
 
 class _Direction:
-    """One direction of a connection. Calls `on_timeout` if a partition blocks data for longer than `timeout_us`."""
+    """One direction of a connection. Calls `on_timeout` if a partition blocks data beyond `partition_timeout_us`."""
 
     def __init__(self, connections, route, deliver, on_timeout):
         self.in_flight = deque()
@@ -56,7 +56,7 @@ class _Direction:
         self._deliver = deliver
         self._on_timeout = on_timeout
         self._last_arrival_at = 0
-        self._blocked_at = None
+        self._blocked_since = None
         self._is_delivery_scheduled = False
 
     def send(self, body):
@@ -66,32 +66,32 @@ class _Direction:
         self.in_flight.append((self._last_arrival_at, body))
         if not self._is_delivery_scheduled:
             self._is_delivery_scheduled = True
-            connections.schedule.at(self._last_arrival_at, self._deliver_due)
+            connections.schedule.at(self._last_arrival_at, self._deliver_due_messages)
 
-    def _deliver_due(self):
+    def _deliver_due_messages(self):
         schedule = self._connections.schedule
         if self._route.is_cut and self.in_flight:
             self._connections.counts["watch_frames_delayed"] += 1
-            if self._blocked_at is None:
-                self._blocked_at = schedule.now
-            if schedule.now - self._blocked_at > self._connections.timeout_us:
+            if self._blocked_since is None:
+                self._blocked_since = schedule.now
+            if schedule.now - self._blocked_since > self._connections.partition_timeout_us:
                 self._is_delivery_scheduled = False
                 self._on_timeout()
             else:
-                schedule.after(RETRANSMIT_US, self._deliver_due)
+                schedule.after(RETRANSMIT_INTERVAL_US, self._deliver_due_messages)
             return
-        self._blocked_at = None
+        self._blocked_since = None
         while self.in_flight and self.in_flight[0][0] <= schedule.now:
             self._deliver(self.in_flight.popleft()[1])
         self._is_delivery_scheduled = bool(self.in_flight)
         if self.in_flight:
-            schedule.at(self.in_flight[0][0], self._deliver_due)
+            schedule.at(self.in_flight[0][0], self._deliver_due_messages)
 
 
 class Connection:
-    """One connection between a client and a node. `wake` is called whenever the client's end changes."""
+    """One connection between a client and a node. `wake_client` is called whenever the client's end changes."""
 
-    def __init__(self, connections, identity, client_host, endpoint, wake):
+    def __init__(self, connections, identity, client_host, endpoint, wake_client):
         self.connected = False
         """Whether the handshake has completed. It stays True after the connection is lost."""
         self.lost = False
@@ -102,12 +102,12 @@ class Connection:
         self._connections = connections
         self._endpoint = endpoint
         self._node = connections.nodes[endpoint]
-        self._route = route = Route(client_host, self._node.node_id, connections.cuts)
-        self._wake = wake
+        self._route = route = Route(client_host, self._node.node_id, connections.partitioned_pairs)
+        self._wake_client = wake_client
         self._closed = False
         self._is_node_end_closed = False
         """Whether the node's next send would fail."""
-        self._is_node_notified = False
+        self._is_node_notified_of_close = False
         """Whether a send has failed, which reports the disconnect to the node."""
         self._to_node = _Direction(connections, route, self._arrive_at_node, self._time_out)
         self._to_client = _Direction(connections, route, self._arrive_at_client, self._time_out)
@@ -142,7 +142,7 @@ class Connection:
             return
         if self._route.is_cut or self._to_node.in_flight:
             # Retry the FIN. If it never arrives, the node's own sends time out instead.
-            self._connections.schedule.after(RETRANSMIT_US, self._send_fin)
+            self._connections.schedule.after(RETRANSMIT_INTERVAL_US, self._send_fin)
         else:
             self._close_node_end()
 
@@ -153,12 +153,12 @@ class Connection:
         self._route.set_node(self.node_id)
         if self._node.is_serving and not self._route.is_cut:
             self.connected = True
-            lifetime_us = self._connections.draw_lifetime_us()
-            if lifetime_us is not None:
-                self._connections.schedule.after(lifetime_us, self._become_black_hole)
-            self._wake()
+            black_hole_delay_us = self._connections.draw_black_hole_delay_us()
+            if black_hole_delay_us is not None:
+                self._connections.schedule.after(black_hole_delay_us, self._become_black_hole)
+            self._wake_client()
         else:
-            self._connections.schedule.after(RECONNECT_US, self._try_handshake)
+            self._connections.schedule.after(RECONNECT_INTERVAL_US, self._try_handshake)
 
     def _become_black_hole(self):
         self._connections.counts["watch_connections_black_holed"] += not self._closed
@@ -169,15 +169,15 @@ class Connection:
     @property
     def is_open_on_node(self):
         """Whether the node still considers the connection open."""
-        return self.connected and not self._is_node_notified
+        return self.connected and not self._is_node_notified_of_close
 
     def send_to_client(self, body):
         """Send a message from the node. Returns the send failure, or None."""
         if self._is_node_end_closed:
-            self._is_node_notified = True
+            self._is_node_notified_of_close = True
             self._connections.counts["watchers_disconnected"] += 1
             return ClientDisconnected(self.envelope[0])
-        if len(self._to_client.in_flight) + len(self.inbox) >= self._connections.queue_messages:
+        if len(self._to_client.in_flight) + len(self.inbox) >= self._connections.queue_max_messages:
             self._connections.counts["watcher_queues_full"] += 1
             return ClientQueueFull(self.envelope[0])
         self._to_client.send(body)
@@ -199,16 +199,18 @@ class Connection:
         self._close_node_end()
         if not deliver_in_flight:
             self._to_client.in_flight.clear()
-        self._connections.schedule.after(self._connections.draw_close_notice_us(), self._notify_client_of_close)
+        self._connections.schedule.after(
+            self._connections.draw_close_notification_delay_us(), self._notify_client_of_close
+        )
 
     def _notify_client_of_close(self):
         if self._closed or self._route.is_black_hole:
             return
         if self._route.is_cut or self._to_client.in_flight:
-            self._connections.schedule.after(RETRANSMIT_US, self._notify_client_of_close)
+            self._connections.schedule.after(RETRANSMIT_INTERVAL_US, self._notify_client_of_close)
         else:
             self.lost = True
-            self._wake()
+            self._wake_client()
 
     def _arrive_at_node(self, body):
         if self._is_node_end_closed:
@@ -220,21 +222,21 @@ class Connection:
     def _arrive_at_client(self, body):
         if not self._closed:
             self.inbox.append(body)
-            self._wake()
+            self._wake_client()
 
 
 class Connections:
     """All client connections of a simulation. `counts` records the faults that affected them."""
 
-    def __init__(self, schedule, rng, nodes, cuts, queue_messages):
+    def __init__(self, schedule, rng, nodes, partitioned_pairs, queue_max_messages):
         self.schedule = schedule
-        self.timeout_us = rng.choice((500, 3_000, 20_000)) * MS
-        self.queue_messages = queue_messages
+        self.partition_timeout_us = rng.choice((500, 3_000, 20_000)) * MS
+        self.queue_max_messages = queue_max_messages
         self._black_hole_chance = rng.choice((0.0, 0.0, 0.1))
         self.counts = Counter()
         self.nodes = nodes
         """By client address: the node that currently listens there."""
-        self.cuts = cuts
+        self.partitioned_pairs = partitioned_pairs
         self._rng = rng
         self._by_identity = {}
         self._connection_count = 0
@@ -247,11 +249,11 @@ class Connections:
         """Draw the latency of one message."""
         return LATENCY_US // 2 + int(self._rng.expovariate(1 / LATENCY_US))
 
-    def draw_close_notice_us(self):
+    def draw_close_notification_delay_us(self):
         """Draw the delay until a client is notified that its connection has closed."""
-        return self._rng.randrange(100, self._rng.choice((1 * MS, CLOSE_NOTICE_MAX_US)))
+        return self._rng.randrange(100, self._rng.choice((1 * MS, CLOSE_NOTIFICATION_MAX_DELAY_US)))
 
-    def draw_lifetime_us(self):
+    def draw_black_hole_delay_us(self):
         """Draw the time until a new connection becomes a black hole, or None if it never does."""
         if self._rng.random() >= self._black_hole_chance:
             return None
@@ -263,11 +265,11 @@ class Connections:
             connection.node_id == node_id and connection.is_open_on_node for connection in self._by_identity.values()
         )
 
-    def open(self, client_host, endpoint, wake):
+    def open(self, client_host, endpoint, wake_client):
         """Start to connect. The connection's `connected` becomes True after the handshake."""
         self._connection_count += 1
         identity = b"connection-%d" % self._connection_count
-        connection = Connection(self, identity, client_host, endpoint, wake)
+        connection = Connection(self, identity, client_host, endpoint, wake_client)
         self._by_identity[identity] = connection
         return connection
 

@@ -29,8 +29,8 @@ def state_digest(machine):
         ],
         leases.next_id,
         [
-            (client_id, used_ms, floor, sorted(results.items()))
-            for client_id, used_ms, floor, results in sessions.export()
+            (client_id, last_used_ms, serial_floor, sorted(results.items()))
+            for client_id, last_used_ms, serial_floor, results in sessions.export()
         ],
         sessions.cached_bytes,
     )

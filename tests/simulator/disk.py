@@ -33,7 +33,7 @@ from tests.simulator.memory_log import AFTER, BEFORE, NEVER, MemoryLog
 from tests.simulator.schedule import MS, SECOND
 
 ROLLBACK_ATTEMPTS = 8
-TOTAL_LOSS_CHANCE = 0.2  # the chance that a rollback loses the whole log
+WHOLE_LOG_LOSS_CHANCE = 0.2  # the chance that a rollback loses the whole log
 ROLLBACK_WITH_CORRUPT_MARK_CHANCE = 0.4  # the chance that a corrupt mark comes with a log rollback
 
 
@@ -74,7 +74,7 @@ class Disk(MemoryLog):
 
     def __init__(self, rng, on_durable):
         super().__init__()
-        self._refresh_bounds()
+        self._refresh_log_bounds()
         self.database.syncs_take_time = True
         self.mark = SimulatedMarkFile(self._track_mark_write)
         self.directory = MemoryDirectory()
@@ -83,7 +83,7 @@ class Disk(MemoryLog):
         self.on_durable = on_durable
         self._pending_changes = []
         """The changes that are not durable yet, in order. None stands for a write of the mark."""
-        self._silently_corrupted = set()
+        self._silently_corrupted_snapshots = set()
         """The names of the snapshots that were corrupted while the node was running, without its knowledge."""
         self._durable_hard_state = HardState()
         self.acknowledged_hard_state = HardState()
@@ -94,11 +94,11 @@ class Disk(MemoryLog):
         self.hangs_until = 0
         self.low_space_until = 0
         """The virtual time until which the disk reports almost no free space."""
-        self.fill_generation = 0
+        self.disk_full_generation = 0
         """The number of disk-full faults since the disk last had free space. 0 means that it is not full."""
         self.busy_until = 0
         """The virtual time at which the last fsync completes."""
-        self.slow_syncs = 0
+        self.slow_sync_count = 0
         self.counts = Counter()
         """Counts the effects of disk faults, such as crashes that lost or kept unsynced writes."""
         self._is_sync_hung = False
@@ -115,7 +115,7 @@ class Disk(MemoryLog):
             duration_us += extra_us
         duration_us += max(0, self.hangs_until - now)
         self._is_sync_hung = self.hangs_until > now
-        self.slow_syncs += duration_us > 20 * MS
+        self.slow_sync_count += duration_us > 20 * MS
         self.busy_until = now + duration_us
         return duration_us
 
@@ -123,28 +123,30 @@ class Disk(MemoryLog):
         self.counts["syncs_hung"] += self._is_sync_hung
         self.database.sync()
         self.mark.directory.finish_sync()
-        self._report_durable(len(self._pending_changes))
+        self._report_durable_changes(len(self._pending_changes))
         self.acknowledged_hard_state = self._durable_hard_state
 
     def crash(self):
         """Lose a random suffix of the unsynced changes, as in a power failure, or none, as in a process crash."""
-        pending_count, unsynced = len(self._pending_changes), self.database.unsynced
-        assert unsynced == self.unsynced, "the disk has an untracked unsynced change"
+        pending_count, unsynced_count = len(self._pending_changes), self.database.unsynced
+        assert unsynced_count == self.unsynced, "the disk has an untracked unsynced change"
         surviving_count = pending_count if self._rng.random() < 0.3 else self._rng.randint(0, pending_count)
         surviving_log_changes = sum(change is not None for change in self._pending_changes[:surviving_count])
-        torn = self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
+        is_mark_torn = (
+            self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
+        )
         self.database.crash(surviving_log_changes)
-        self._refresh_bounds()
-        self.mark.directory.discard_unsynced(surviving_count - surviving_log_changes, torn=torn)
+        self._refresh_log_bounds()
+        self.mark.directory.discard_unsynced(surviving_count - surviving_log_changes, torn=is_mark_torn)
         self.mark.close()
         self.counts["unsynced_kept"] += surviving_log_changes > 0
-        self.counts["unsynced_lost"] += surviving_log_changes < unsynced
-        self.counts["unsynced_torn"] += 0 < surviving_log_changes < unsynced
-        self.counts["mark_torn"] += torn
-        self._report_durable(surviving_count)
+        self.counts["unsynced_lost"] += surviving_log_changes < unsynced_count
+        self.counts["unsynced_torn"] += 0 < surviving_log_changes < unsynced_count
+        self.counts["mark_torn"] += is_mark_torn
+        self._report_durable_changes(surviving_count)
         self._pending_changes.clear()
         self.directory.crash(self._rng)
-        self._silently_corrupted.clear()
+        self._silently_corrupted_snapshots.clear()
         self.busy_until = 0
 
     @property
@@ -161,7 +163,7 @@ class Disk(MemoryLog):
         """(purged index, last index) of the log, including changes that are not durable yet."""
         return self._purged.index, self._last.index
 
-    def _refresh_bounds(self):
+    def _refresh_log_bounds(self):
         """Read the log's bounds while the node is down. The first call also initializes the log's format."""
         super().open()
         self.close()
@@ -172,35 +174,37 @@ class Disk(MemoryLog):
 
     def presumed_intact_snapshots(self):
         """Return (index, term) of each snapshot that is readable or was silently corrupted, newest last."""
-        readable = self.directory.readable_snapshots()
+        readable_names = self.directory.readable_snapshots()
         return tuple(
             _parse_snapshot_name(name)
             for name in self.directory.snapshot_names
-            if name in readable or name in self._silently_corrupted
+            if name in readable_names or name in self._silently_corrupted_snapshots
         )
 
     def has_corrupt_snapshot_after(self, index):
         """Whether a snapshot with a higher index exists and is unreadable."""
-        readable = self.directory.readable_snapshots()
+        readable_names = self.directory.readable_snapshots()
         return any(
-            _parse_snapshot_name(name)[0] > index for name in self.directory.snapshot_names if name not in readable
+            _parse_snapshot_name(name)[0] > index
+            for name in self.directory.snapshot_names
+            if name not in readable_names
         )
 
-    def corrupt_newest_silently(self):
+    def corrupt_newest_snapshot_silently(self):
         """Corrupt the newest snapshot while the node is running."""
-        newest = self.directory.snapshot_names[-1:]
+        newest_names = self.directory.snapshot_names[-1:]
         if self.corrupt_newest_snapshot():
-            self._silently_corrupted.update(newest)
+            self._silently_corrupted_snapshots.update(newest_names)
             self.counts["snapshots_silently_corrupted"] += 1
 
     def corrupt_newest_snapshot(self):
         """Flip a bit in the newest snapshot or truncate it, unless it is the last usable one. Returns True if so."""
-        readable = [
+        readable_names = [
             name for name in self.directory.readable_snapshots() if _parse_snapshot_name(name)[0] >= self.log_bounds[0]
         ]
-        if len(readable) < 2:
+        if len(readable_names) < 2:
             return False
-        name = readable[-1]
+        name = readable_names[-1]
         size = len(self.directory.files[name])
         if self._rng.random() < 0.3:
             self.directory.truncate(name, self._rng.randrange(size))
@@ -209,10 +213,10 @@ class Disk(MemoryLog):
         return True
 
     @property
-    def has_state(self):
+    def has_recoverable_state(self):
         """Whether a node can start from this disk, which needs the whole log or a snapshot that the log continues."""
-        purged, last = self.log_bounds
-        return purged == 0 or any(purged <= index <= last for index, _ in self.readable_snapshots())
+        purged_index, last_index = self.log_bounds
+        return purged_index == 0 or any(purged_index <= index <= last_index for index, _ in self.readable_snapshots())
 
     def lose_snapshots(self, *, corrupt):
         """Delete all snapshots of a stopped node or, with `corrupt`, corrupt all of them."""
@@ -238,17 +242,17 @@ class Disk(MemoryLog):
         operation, when = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
         self.directory.fail_next(operation, when)
 
-    def fail_snapshot_read(self, successes_first):
-        """Fail a snapshot read with an I/O error, after `successes_first` successful reads."""
-        self.directory.fail_next(READ, successes_first=successes_first)
+    def fail_snapshot_read(self, successes_before_failure):
+        """Fail a snapshot read with an I/O error, after `successes_before_failure` successful reads."""
+        self.directory.fail_next(READ, successes_before_failure=successes_before_failure)
 
     def _protect_last_usable_snapshot(self):
         """Disarm a read fault if only one snapshot is usable, because the node would then correctly fail to start."""
         if READ not in self.directory.armed_operations:
             return
-        current_log = self._log_at(self.database.durable_batch_count)
-        recovered = current_log.open()
-        if recovered.purged.index and sum(self._match_snapshots_to_log(recovered, current_log)) < 2:
+        current_log = self._copy_log_at_batch(self.database.durable_batch_count)
+        recovered_log = current_log.open()
+        if recovered_log.purged.index and sum(self._match_snapshots_to_log(recovered_log, current_log)) < 2:
             self.directory.disarm(READ)
         current_log.close()
 
@@ -278,8 +282,11 @@ class Disk(MemoryLog):
         """Return the reported free space. Writes succeed even when it is low."""
         return LOW_FREE_BYTES if now < self.low_space_until else AMPLE_FREE_BYTES
 
-    def _report_durable(self, count):
-        durable_changes, self._pending_changes = self._pending_changes[:count], self._pending_changes[count:]
+    def _report_durable_changes(self, change_count):
+        durable_changes, self._pending_changes = (
+            self._pending_changes[:change_count],
+            self._pending_changes[change_count:],
+        )
         for change in durable_changes:
             if isinstance(change, local.Write):
                 self._durable_hard_state = change.hard_state or self._durable_hard_state
@@ -298,22 +305,22 @@ class Disk(MemoryLog):
             lost_batches = self._rng.randint(1, self._rng.choice((2, 20, 200)))
             batch_count = (
                 0
-                if self._rng.random() < TOTAL_LOSS_CHANCE
+                if self._rng.random() < WHOLE_LOG_LOSS_CHANCE
                 else max(0, self.database.durable_batch_count - lost_batches)
             )
-            older_log = self._log_at(batch_count)
-            recovered = older_log.open()
-            is_suitable = (
+            older_log = self._copy_log_at_batch(batch_count)
+            recovered_log = older_log.open()
+            is_usable_rollback = (
                 batch_count < self.database.durable_batch_count
-                and self._is_loss_detectable(recovered, older_log)
-                and self._has_usable_snapshots(recovered, older_log)
+                and self._is_loss_detectable(recovered_log, older_log)
+                and self._has_usable_snapshots(recovered_log, older_log)
             )
             older_log.close()
-            if is_suitable:
-                self.database, self._durable_hard_state = older_log.database, recovered.hard_state
+            if is_usable_rollback:
+                self.database, self._durable_hard_state = older_log.database, recovered_log.hard_state
                 self.database.syncs_take_time = True
-                self._refresh_bounds()
-                return recovered
+                self._refresh_log_bounds()
+                return recovered_log
         return None
 
     def copy_image(self):
@@ -328,7 +335,7 @@ class Disk(MemoryLog):
         """Replace the whole disk of a stopped node with a copy. Nothing on the disk reveals that."""
         self.database, self.mark.directory.files, self.directory.files = image
         self.database.syncs_take_time = True
-        self._refresh_bounds()
+        self._refresh_log_bounds()
 
     def prepare_for_new_id(self, old_node_id, cluster_id):
         """Make the durable mark of a stopped node name its old ID, as `DataDir` does before it assigns a new ID.
@@ -337,47 +344,53 @@ class Disk(MemoryLog):
         """
         if self.mark.read_mark() is None:
             # On a real full disk, deleting the ballast file frees the space for this write.
-            fill_generation, self.fill_generation = self.fill_generation, 0
+            disk_full_generation, self.disk_full_generation = self.disk_full_generation, 0
             self.mark.directory.syncs_take_time = False
             self.mark.create(
                 durable_mark.initial_slots(durable_mark.DurableMark(node_id=old_node_id, cluster_id=cluster_id))
             )
             self.mark.directory.syncs_take_time = True
-            self.fill_generation = fill_generation
+            self.disk_full_generation = disk_full_generation
             self._pending_changes.clear()
-        recovered = self._log_at(self.database.durable_batch_count).open()
-        run_ends = [first for first, _ in recovered.runs[1:]] + [recovered.last.index + 1]
-        runs = zip(recovered.runs, run_ends, strict=False)
-        return recovered.purged.index, tuple(term for (first, term), end in runs for _ in range(first, end))
+        recovered_log = self._copy_log_at_batch(self.database.durable_batch_count).open()
+        term_run_ends = [first_index for first_index, _ in recovered_log.runs[1:]] + [recovered_log.last.index + 1]
+        term_runs = zip(recovered_log.runs, term_run_ends, strict=False)
+        return recovered_log.purged.index, tuple(
+            term for (first_index, term), end_index in term_runs for _ in range(first_index, end_index)
+        )
 
-    def _log_at(self, batch_count):
+    def _copy_log_at_batch(self, batch_count):
         return MemoryLog(self.database.copy_at(batch_count))
 
-    def _is_loss_detectable(self, recovered, older_log):
+    def _is_loss_detectable(self, recovered_log, older_log):
         """Whether the rollback loses an acknowledged term or vote, or the entry that the mark names.
 
         The loss of entries that are newer than the mark is undetectable.
         """
-        known_mark = self.mark.read_mark()
-        if known_mark is None:
+        stored_mark = self.mark.read_mark()
+        if stored_mark is None:
             return False
-        point = known_mark.position
-        if is_hard_state_older(recovered.hard_state, self.acknowledged_hard_state):
+        mark_position = stored_mark.position
+        if is_hard_state_older(recovered_log.hard_state, self.acknowledged_hard_state):
             return True
-        if point.index > recovered.last.index:
+        if mark_position.index > recovered_log.last.index:
             return True
-        return point.index >= recovered.purged.index and older_log.position_at(point.index) != point
+        return (
+            mark_position.index >= recovered_log.purged.index
+            and older_log.position_at(mark_position.index) != mark_position
+        )
 
-    def _has_usable_snapshots(self, recovered, older_log):
+    def _has_usable_snapshots(self, recovered_log, older_log):
         """Whether the older log is usable: a snapshot covers its purged prefix, and no snapshot is ahead of it."""
-        matches = self._match_snapshots_to_log(recovered, older_log)
-        return all(matches) and (recovered.purged.index == 0 or bool(matches))
+        snapshot_matches = self._match_snapshots_to_log(recovered_log, older_log)
+        return all(snapshot_matches) and (recovered_log.purged.index == 0 or bool(snapshot_matches))
 
-    def _match_snapshots_to_log(self, recovered, log):
+    def _match_snapshots_to_log(self, recovered_log, log):
         """Return, for each readable snapshot, whether `log` continues it."""
-        purged, last = recovered.purged.index, recovered.last.index
+        purged_index, last_index = recovered_log.purged.index, recovered_log.last.index
         return [
-            purged <= index <= last and log.position_at(index).term == term for index, term in self.readable_snapshots()
+            purged_index <= index <= last_index and log.position_at(index).term == term
+            for index, term in self.readable_snapshots()
         ]
 
     def corrupt_mark(self):
@@ -387,9 +400,9 @@ class Disk(MemoryLog):
         """
         if self.mark.read_slots() is None:
             return None
-        rolled_back = self.roll_back_log() if self._rng.random() < ROLLBACK_WITH_CORRUPT_MARK_CHANCE else None
-        recovered = rolled_back or self._log_at(self.database.durable_batch_count).open()
-        if rolled_back is None and recovered.last == LogPosition() and recovered.hard_state == HardState():
+        rolled_back_log = self.roll_back_log() if self._rng.random() < ROLLBACK_WITH_CORRUPT_MARK_CHANCE else None
+        recovered_log = rolled_back_log or self._copy_log_at_batch(self.database.durable_batch_count).open()
+        if rolled_back_log is None and recovered_log.last == LogPosition() and recovered_log.hard_state == HardState():
             return None
         corruption_kind = self._rng.randrange(3)
         if corruption_kind == 0:
@@ -399,7 +412,7 @@ class Disk(MemoryLog):
         else:
             for slot_index in (0, 1):
                 self.mark.corrupt_slot(slot_index)
-        return recovered
+        return recovered_log
 
     # ---------------------------------------------------------------- LogStore
 
@@ -420,29 +433,29 @@ class Disk(MemoryLog):
 
     @contextmanager
     def _track_log_change(self, change):
-        unsynced_before = self.database.unsynced
+        previous_unsynced_count = self.database.unsynced
         with self._track_injected_failure():
             try:
                 yield
             finally:
                 # A failed write may still have taken effect.
-                if self.database.unsynced > unsynced_before:
+                if self.database.unsynced > previous_unsynced_count:
                     self._pending_changes.append(change)
 
     @contextmanager
     def _track_mark_write(self):
-        unsynced_before = self.mark.directory.unsynced
+        previous_unsynced_count = self.mark.directory.unsynced
         with self._track_injected_failure():
             try:
                 yield
             finally:
                 # A failed write may still have taken effect.
-                if self.mark.directory.unsynced > unsynced_before:
+                if self.mark.directory.unsynced > previous_unsynced_count:
                     self._pending_changes.append(None)
 
     @contextmanager
     def _track_injected_failure(self):
-        if self.fill_generation:
+        if self.disk_full_generation:
             self._has_injected_failure = True
             self.counts["writes_failed_disk_full"] += 1
             raise DiskFull("no space left on the simulated disk")

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tests.simulator.schedule import SECOND
 
-QUIET_FRACTION = 0.15
+FAULT_FREE_FRACTION = 0.15
 """The fraction of the fault phase, in its middle, that has no faults."""
 HEAL = "heal"
 DISK_FULL = "disk_full"
@@ -53,7 +53,7 @@ FORCE_SNAPSHOT_MIN_NODES = 3
 BRIDGE_MIN_NODES = 3
 RING_MIN_NODES = 4
 """In a smaller ring, every node reaches every other node."""
-INDEPENDENT_FAULTS = {
+INDEPENDENTLY_SCHEDULED_FAULTS = {
     DISK_FULL: (0.2, 3.0),
     FAIL_SNAPSHOT_READ: (0.5, 1.5),
     CHANGE_MEMBERS: (1.0, 1.5),
@@ -83,32 +83,32 @@ class InjectedFault(NamedTuple):
 
 def fault_kinds_for(node_count):
     """Return the fault kinds that apply to a cluster of this size, repeated according to their weight."""
-    multi_node = MULTI_NODE_FAULTS if node_count > 1 else ()
-    bridge = ("bridge",) if node_count >= BRIDGE_MIN_NODES else ()
-    ring = ("ring",) if node_count >= RING_MIN_NODES else ()
-    return SINGLE_NODE_FAULTS + 2 * (multi_node + bridge + ring)
+    multi_node_kinds = MULTI_NODE_FAULTS if node_count > 1 else ()
+    bridge_kinds = ("bridge",) if node_count >= BRIDGE_MIN_NODES else ()
+    ring_kinds = ("ring",) if node_count >= RING_MIN_NODES else ()
+    return SINGLE_NODE_FAULTS + 2 * (multi_node_kinds + bridge_kinds + ring_kinds)
 
 
-def plan_faults(rng, node_count, duration_us, earliest_us=0, has_snapshots=False):
+def plan_faults(rng, node_count, duration_us, earliest_fault_us=0, has_snapshots=False):
     """Plan the faults for a fault phase of `duration_us`.
 
-    The first fault leaves the cluster time to start, and is not before `earliest_us`. In the middle, all faults heal
-    for a while, so that clients make some progress in every simulation.
+    The first fault leaves the cluster time to start, and is not before `earliest_fault_us`. In the middle, all faults
+    heal for a while, so that clients make some progress in every simulation.
     """
     kinds = [*rng.sample(fault_kinds_for(node_count), rng.randint(2, 6)), HEAL]
     if has_snapshots:
         # Targeted faults hit states that random timing rarely reaches.
-        force_snapshot = [FORCE_SNAPSHOT] if node_count >= FORCE_SNAPSHOT_MIN_NODES else []
-        kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot, *kinds]
+        force_snapshot_kinds = [FORCE_SNAPSHOT] if node_count >= FORCE_SNAPSHOT_MIN_NODES else []
+        kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot_kinds, *kinds]
     mean_pause_s = rng.choice((0.4, 1.0, 2.5))
-    quiet_at = duration_us // 2
-    fault_at = max(round(rng.uniform(0.3, 1.5) * SECOND), earliest_us)
+    fault_free_period_at = duration_us // 2
+    fault_at = max(round(rng.uniform(0.3, 1.5) * SECOND), earliest_fault_us)
     faults = []
     while fault_at < duration_us:
-        if quiet_at is not None and fault_at >= quiet_at:
-            quiet_at = None
+        if fault_free_period_at is not None and fault_at >= fault_free_period_at:
+            fault_free_period_at = None
             faults.append(Fault(len(faults), fault_at, HEAL))
-            fault_at += round(QUIET_FRACTION * duration_us)
+            fault_at += round(FAULT_FREE_FRACTION * duration_us)
             continue
         # The first entry is never a heal, so that every simulation has a fault.
         faults.append(Fault(len(faults), fault_at, rng.choice(kinds if faults else kinds[:-1])))
@@ -116,14 +116,14 @@ def plan_faults(rng, node_count, duration_us, earliest_us=0, has_snapshots=False
     return tuple(faults)
 
 
-def plan_independent_faults(kind, rng, duration_us, earliest_us, first_number):
-    """Plan the faults of one kind from `INDEPENDENT_FAULTS`, numbered from `first_number`. There may be none."""
-    enable_chance, mean_pause_s = INDEPENDENT_FAULTS[kind]
+def plan_independent_faults(kind, rng, duration_us, earliest_fault_us, first_fault_number):
+    """Plan the faults of one independently scheduled kind, numbered from `first_fault_number`. There may be none."""
+    enable_chance, mean_pause_s = INDEPENDENTLY_SCHEDULED_FAULTS[kind]
     faults = []
     if rng.random() >= enable_chance:
         return ()
-    fault_at = max(round(rng.uniform(0.3, 3.0) * SECOND), earliest_us)
+    fault_at = max(round(rng.uniform(0.3, 3.0) * SECOND), earliest_fault_us)
     while fault_at < duration_us:
-        faults.append(Fault(first_number + len(faults), fault_at, kind))
+        faults.append(Fault(first_fault_number + len(faults), fault_at, kind))
         fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)

@@ -30,7 +30,7 @@ MEAN_PAUSE_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
 LEASE_ID_BASES = (1 << 60, 1 << 63)
 """The lowest lease IDs that need feature levels 2 and 3, respectively."""
-REJECTED_EFFECT = "rejected_below_level"
+REJECTED_BELOW_LEVEL_EFFECT = "rejected_below_level"
 
 
 class FeatureLevelWorkload:
@@ -52,7 +52,7 @@ class FeatureLevelWorkload:
 
     def start(self):
         for client in self._clients.values():
-            self._schedule_next(client)
+            self._schedule_next_request(client)
 
     def stop(self):
         self._running = False
@@ -62,21 +62,21 @@ class FeatureLevelWorkload:
         return self.successful_clients == self._clients.keys()
 
     def on_complete(self, operation):
-        number = operation.client
+        client_number = operation.client
         if operation.outcome == OK:
             self.counts["level_2_requests"] += 1
-            self.successful_clients.add(number)
+            self.successful_clients.add(client_number)
             if operation.kind == "lease_grant":
-                self._leases[number] = operation.result[0]
+                self._leases[client_number] = operation.result[0]
         elif operation.error.startswith("LeaseNotFound"):
-            self._leases[number] = 0
-        self.counts[REJECTED_EFFECT] += operation.error.startswith("ProtocolVersion")
-        self._schedule_next(self._clients[number])
+            self._leases[client_number] = 0
+        self.counts[REJECTED_BELOW_LEVEL_EFFECT] += operation.error.startswith("ProtocolVersion")
+        self._schedule_next_request(self._clients[client_number])
 
-    def _schedule_next(self, client):
-        self._schedule.after(round(self._rng.expovariate(1 / MEAN_PAUSE_US)), self._send_next, client)
+    def _schedule_next_request(self, client):
+        self._schedule.after(round(self._rng.expovariate(1 / MEAN_PAUSE_US)), self._send_next_request, client)
 
-    def _send_next(self, client):
+    def _send_next_request(self, client):
         if self._running and not client.is_busy:
             request_builders = (
                 self._conditional_txn,
@@ -101,13 +101,13 @@ class FeatureLevelWorkload:
         lease.
         """
         choice = self._rng.choice
-        start, end = sorted(self._rng.sample(PUT_KEYS, 2), key=_key_bytes)
+        start_key, end_key = sorted(self._rng.sample(PUT_KEYS, 2), key=_key_bytes)
         relation, version = choice(("<", ">", "!=", "=")), self._rng.randrange(20)
         condition = choice(
             (
                 ("version", relation, choice(PUT_KEYS), None, version),
-                ("version", relation, start, choice((end, "")), version),
-                ("value", choice(("!=", "<")), start, end, self._unique_value(client)),
+                ("version", relation, start_key, choice((end_key, "")), version),
+                ("value", choice(("!=", "<")), start_key, end_key, self._unique_value(client)),
             )
         )
         range_step = (
@@ -115,8 +115,8 @@ class FeatureLevelWorkload:
             LEVEL_2_PREFIX,
             choice((None, 2)),
             choice((False, True)),
-            start,
-            choice((None, end)),
+            start_key,
+            choice((None, end_key)),
             None,
         )
         range_step = (
@@ -130,7 +130,7 @@ class FeatureLevelWorkload:
             True,
         )
         key, lease = f"{NESTED_TXN_PREFIX}{client.number}", self._leases[client.number]
-        keeping_put = (
+        put_keeping_value_or_lease = (
             "put",
             key,
             self._unique_value(client),
@@ -141,7 +141,7 @@ class FeatureLevelWorkload:
         nested_txn = (
             "txn",
             (("exists", key, True), ("version", "<", key, None, 4)),
-            (keeping_put,),
+            (put_keeping_value_or_lease,),
             (("put", key, self._unique_value(client), False, lease),),
         )
         return (
@@ -156,13 +156,13 @@ class FeatureLevelWorkload:
 
     def _range_delete_txn(self, client):
         """Build a transaction that deletes some or all keys under `RANGE_DELETE_PREFIX`."""
-        start = self._rng.choice((RANGE_DELETE_PREFIX, _choose_key(self._rng, RANGE_DELETE_PREFIX)))
-        end = self._rng.choice((f"{LEVEL_2_PREFIX}t", _choose_key(self._rng, RANGE_DELETE_PREFIX)))
-        put = ("put", self._rng.choice(PUT_KEYS), self._unique_value(client))
+        start_key = self._rng.choice((RANGE_DELETE_PREFIX, _choose_key(self._rng, RANGE_DELETE_PREFIX)))
+        end_key = self._rng.choice((f"{LEVEL_2_PREFIX}t", _choose_key(self._rng, RANGE_DELETE_PREFIX)))
+        put_step = ("put", self._rng.choice(PUT_KEYS), self._unique_value(client))
         return (
             "txn",
             (),
-            (put, ("delete_range", start, end, self._rng.random() < 0.5), ("range", RANGE_DELETE_PREFIX)),
+            (put_step, ("delete_range", start_key, end_key, self._rng.random() < 0.5), ("range", RANGE_DELETE_PREFIX)),
             (),
         )
 

@@ -7,7 +7,7 @@ their addresses.
 
 from danube_raft.wire.entry import VOTER, Member
 
-SPARE_HOSTS = 3
+SPARE_HOST_COUNT = 3
 
 
 def make_member(node_id, host, kind=VOTER):
@@ -20,53 +20,53 @@ class Fleet:
     `create_node(member, predecessor)` returns a stopped node, on its predecessor's disk if any.
     """
 
-    def __init__(self, founder_count, spare_hosts, create_node):
+    def __init__(self, founder_count, spare_host_count, create_node):
         self._create_node = create_node
         self.nodes = {}
         """Every node ever created, by ID."""
-        self.by_endpoint = {}
+        self.nodes_by_endpoint = {}
         """The current node on each host, by client address."""
-        self._by_address = {}
-        for host in range(1, founder_count + spare_hosts + 1):
+        self._nodes_by_peer_address = {}
+        for host in range(1, founder_count + spare_host_count + 1):
             self._add_node(make_member(host, host))
-        self.participants = list(self.by_endpoint.values())[:founder_count]
+        self.started_nodes = list(self.nodes_by_endpoint.values())[:founder_count]
         """The nodes that have been started or are about to be, including those that have stopped permanently."""
 
     def node_id_at(self, address):
         """Return the ID of the node at a peer address, or 0."""
-        node = self._by_address.get(address)
+        node = self._nodes_by_peer_address.get(address)
         return 0 if node is None else node.node_id
 
     @property
     def active_nodes(self):
         """The nodes that are members or are about to join. Some may be temporarily down."""
-        return [node for node in self.participants if not node.removal_reason]
+        return [node for node in self.started_nodes if not node.removal_reason]
 
     @property
     def free_hosts(self):
         """The hosts that no member needs, each represented by its node, which was never started or has been removed."""
         return [
             node
-            for node in self.by_endpoint.values()
-            if node not in self.participants or node.removal_reason == "removed"
+            for node in self.nodes_by_endpoint.values()
+            if node not in self.started_nodes or node.removal_reason == "removed"
         ]
 
     def add_empty_node_on(self, host):
         """Return a node with an empty disk on the host of the node `host`. The caller starts it."""
-        if host in self.participants:
+        if host in self.started_nodes:
             host = self._add_node(self._new_member_on(host))
-        self.participants.append(host)
+        self.started_nodes.append(host)
         return host
 
     def assign_new_id(self, node):
         """Return a node with a new ID that inherits the disk of `node`. The caller starts it."""
         successor = self._add_node(self._new_member_on(node), node)
-        self.participants.append(successor)
+        self.started_nodes.append(successor)
         return successor
 
     def restore_old_disk(self, node):
         """Put `node` and its disk back on its host, replacing the node that runs there now."""
-        self._by_address[node.address].stop_permanently("its volume was replaced")
+        self._nodes_by_peer_address[node.address].stop_permanently("its volume was replaced")
         node.removal_reason, node.old_feature_level = "", 0
         self._register_addresses(node)
 
@@ -86,4 +86,4 @@ class Fleet:
         return node
 
     def _register_addresses(self, node):
-        self.by_endpoint[node.client_address] = self._by_address[node.address] = node
+        self.nodes_by_endpoint[node.client_address] = self._nodes_by_peer_address[node.address] = node

@@ -6,7 +6,7 @@ again.
 
 from tests.simulator.schedule import MS, SECOND
 
-RESTART_MAX_US = 500 * MS
+RESTART_MAX_DELAY_US = 500 * MS
 
 
 class FullDisks:
@@ -21,24 +21,24 @@ class FullDisks:
         nodes = self._nodes if rng.random() < 0.1 else (victim,)
         duration_us = rng.randrange(200 * MS, 6 * SECOND)
         for node in nodes:
-            node.disk.fill_generation += 1
+            node.disk.disk_full_generation += 1
             node.disk.directory.is_full = True
             self._schedule.after(
-                duration_us, self._free_space, node, node.disk.fill_generation, rng.randrange(RESTART_MAX_US)
+                duration_us, self._free_space, node, node.disk.disk_full_generation, rng.randrange(RESTART_MAX_DELAY_US)
             )
         return f"{[node.node_id for node in nodes]} for {duration_us / SECOND:.3f} s"
 
     def free_all(self):
         for node in self._nodes:
-            self._free_space(node, node.disk.fill_generation, 0)
+            self._free_space(node, node.disk.disk_full_generation, 0)
 
-    def _free_space(self, node, fill_generation, down_us):
+    def _free_space(self, node, disk_full_generation, downtime_us):
         """Free the disk's space and restart a read-only node, unless a later fault has filled the disk again."""
-        if node.disk.fill_generation != fill_generation:
+        if node.disk.disk_full_generation != disk_full_generation:
             return
-        node.disk.fill_generation = 0
+        node.disk.disk_full_generation = 0
         node.disk.directory.is_full = False
         if node.is_up and node.read_only:
             node.crash()
             node.counts["restarts_with_free_space"] += 1
-            self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
+            self._schedule.after(downtime_us, node.boot_if_down, node.boot_epoch)

@@ -63,10 +63,10 @@ class Operation:
         """The steps that a transaction executed, or the steps of both branches if its outcome is unknown."""
         if self.kind != "txn":
             return ()
-        _, then, otherwise = self.args
+        _, then_steps, else_steps = self.args
         if self.outcome != OK:
-            return (*then, *otherwise)
-        return tuple(then if self.result[0] else otherwise)
+            return (*then_steps, *else_steps)
+        return tuple(then_steps if self.result[0] else else_steps)
 
     @property
     def ttl_ms(self):
@@ -87,9 +87,9 @@ class Operation:
 
     def __repr__(self):
         consistency = "" if self.consistency is None else f" {self.consistency}"
-        end_text = f"…{self.returned_at / 1e6:.6f}" if self.returned_at else "…"
+        return_time_text = f"…{self.returned_at / 1e6:.6f}" if self.returned_at else "…"
         return (
-            f"client {self.client} {self.invoked_at / 1e6:.6f}{end_text} {self.kind}{consistency} "
+            f"client {self.client} {self.invoked_at / 1e6:.6f}{return_time_text} {self.kind}{consistency} "
             f"{describe(self.args)} -> "
             f"{self.outcome} {describe(self.result)} {self.error}@{self.revision}"
         )
@@ -129,9 +129,9 @@ class WatchHistory:
         return not self.closed and not self.error
 
     def __repr__(self):
-        end_text = self.error or ("closed" if self.closed else "open")
+        status_text = self.error or ("closed" if self.closed else "open")
         return (
             f"watch of client {self.watcher_id} {self.options} from {self.start_revision}: "
             f"{len(self.changes)} revisions "
-            f"delivered, complete up to {self.revision}, {end_text}"
+            f"delivered, complete up to {self.revision}, {status_text}"
         )

@@ -56,13 +56,15 @@ class _Search:
 
     def __init__(self, operations):
         self._operations = operations
-        self._determinate = [index for index, operation in enumerate(operations) if operation.is_determinate]
-        self._indeterminate = [index for index, operation in enumerate(operations) if not operation.is_determinate]
-        self._required_mask = sum(1 << index for index in self._determinate)
+        self._determinate_indexes = [index for index, operation in enumerate(operations) if operation.is_determinate]
+        self._indeterminate_indexes = [
+            index for index, operation in enumerate(operations) if not operation.is_determinate
+        ]
+        self._determinate_mask = sum(1 << index for index in self._determinate_indexes)
 
     def has_linearization(self, value):
         """Whether all determinate operations can be linearized, starting from this register value."""
-        if not self._required_mask:
+        if not self._determinate_mask:
             return True
         visited = set()
         # Each frame is (linearized mask, value, whether the last operation was indeterminate, untried candidates).
@@ -77,7 +79,7 @@ class _Search:
                 if new_value is _IMPOSSIBLE:
                     continue
                 new_mask = linearized_mask | 1 << index
-                if new_mask & self._required_mask == self._required_mask:
+                if new_mask & self._determinate_mask == self._determinate_mask:
                     return True
                 state = (new_mask, new_value, not operation.is_determinate)
                 if state not in visited:
@@ -93,7 +95,7 @@ class _Search:
         operations = self._operations
         earliest_return = FOREVER
         candidates = []
-        for index in range(_first_pending_index(linearized_mask, self._required_mask), len(operations)):
+        for index in range(_first_pending_index(linearized_mask, self._determinate_mask), len(operations)):
             operation = operations[index]
             if operation.invoked_at > earliest_return:
                 break
@@ -101,7 +103,7 @@ class _Search:
                 candidates.append(index)
                 earliest_return = min(earliest_return, operation.returned_at)
         candidates = [index for index in candidates if operations[index].invoked_at <= earliest_return]
-        for index in self._indeterminate:
+        for index in self._indeterminate_indexes:
             if operations[index].invoked_at > earliest_return:
                 break
             if not linearized_mask >> index & 1:
@@ -125,9 +127,9 @@ def _is_redundant(operation, value, follows_indeterminate):
     return operation.kind == GET or (operation.kind == DELETE and value is None)
 
 
-def _first_pending_index(linearized_mask, required_mask):
+def _first_pending_index(linearized_mask, determinate_mask):
     """Return the lowest index of a determinate operation that is not linearized yet."""
-    pending_mask = required_mask & ~linearized_mask
+    pending_mask = determinate_mask & ~linearized_mask
     return (pending_mask & -pending_mask).bit_length() - 1
 
 
@@ -142,7 +144,7 @@ def _apply(operation, value):
         is_result_unknown = not is_determinate or result is None
         return None if is_result_unknown or result == (value is not None) else _IMPOSSIBLE
     assert kind == CAS
-    expected, new = operation.argument
-    if value == expected:
-        return new if not is_determinate or result is SWAPPED else _IMPOSSIBLE
+    expected_value, new_value = operation.argument
+    if value == expected_value:
+        return new_value if not is_determinate or result is SWAPPED else _IMPOSSIBLE
     return value if not is_determinate or (result is not SWAPPED and result == value) else _IMPOSSIBLE

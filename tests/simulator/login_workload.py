@@ -29,8 +29,8 @@ from danube_raft.wire.client import (
 from tests.simulator.checks.facts import AlarmActivated, Violation
 from tests.simulator.schedule import MS
 
-GUARDED_PREFIX = "/guarded/"
-KEYS = tuple(GUARDED_PREFIX + letter for letter in "abc")
+AUTH_PROTECTED_PREFIX = "/guarded/"
+KEYS = tuple(AUTH_PROTECTED_PREFIX + letter for letter in "abc")
 PERMISSION_RANGES = (
     (b"/guarded/a", b"/guarded/b"),
     (b"/guarded/b", b"/guarded/d"),
@@ -41,19 +41,19 @@ PERMISSION_RANGES = (
 WATCH_RANGES = (("/guarded/a", "/guarded/b"), ("/guarded/a", "/guarded/d"), ("/guarded/b", "/guarded/d"))
 USERS = ("ann", "bob")
 ROLES = ("red", "green")
-HASH_PREFIX = b"$2b$04$"
+PASSWORD_HASH_PREFIX = b"$2b$04$"
 """The prefix of every password hash."""
 DENIED_CODES = (errors.Unauthenticated.code, errors.PermissionDenied.code)
 TIMEOUT_MS = 500
 WATCH_DURATION_US = 1_500 * MS
 MEAN_PAUSE_US = 60 * MS
-MEAN_CHANGE_PAUSE_US = 120 * MS
+MEAN_OPERATOR_PAUSE_US = 120 * MS
 LATENCY_US = 100
 LEASE_TTL_MS = 3_000
 FIRST_USER_WRITE_PATH = "/unused/"
 """The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
-ALARM = (1, "nospace")
-ALARM_SETTLE_US = 3_000 * MS
+NOSPACE_ALARM = (1, "nospace")
+ALARM_COMMIT_MAX_US = 3_000 * MS
 """An upper bound on the time that an in-flight alarm activation takes to commit after the faults end."""
 
 
@@ -76,7 +76,7 @@ class Exchange:
     allows_anonymous: bool
     node_id: int
     sent_at: int
-    barrier: int | None = None
+    barrier_index: int | None = None
     """The start of a linearizable read that the same node has answered before this request."""
     replies: list = field(default_factory=list)
     """(time, status, revision, result) of each response."""
@@ -97,19 +97,19 @@ class LoginWorkload:
     In a cluster without a cluster key, every client may do everything while authentication is disabled.
     """
 
-    def __init__(self, schedule, rng, fleet, checks, has_keys):
+    def __init__(self, schedule, rng, fleet, checks, has_cluster_key):
         self.exchanges = []
         self.counts = Counter()
         self._schedule = schedule
         self._rng = rng
         self._fleet = fleet
-        self._view = checks.view
+        self._cluster_view = checks.view
         self._report_fact = checks.report_fact
-        self._is_healed = False
-        self._alarmed_at = None
-        self._has_keys = has_keys
-        self._by_envelope = {}
-        self._watch_nodes = {}
+        self._have_faults_ended = False
+        self._alarm_activated_at = None
+        self._has_cluster_key = has_cluster_key
+        self._exchanges_by_envelope = {}
+        self._watch_node_by_envelope = {}
         """By envelope: the node that may still have this watch."""
         self._logins = {}
         self._leases = {}
@@ -127,25 +127,27 @@ class LoginWorkload:
         )
 
     def __contains__(self, envelope):
-        return envelope in self._by_envelope
+        return envelope in self._exchanges_by_envelope
 
     def start(self):
-        self._schedule_after_pause(MEAN_CHANGE_PAUSE_US, self._send_operator_request)
+        self._schedule_after_pause(MEAN_OPERATOR_PAUSE_US, self._send_operator_request)
         # The client with the empty name never has a token.
         for user in (*USERS, ""):
             self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
 
     def heal(self):
         """Activate no more alarms."""
-        self._is_healed = True
-        if self._alarmed_at is not None:
-            self._alarmed_at = self._schedule.now
+        self._have_faults_ended = True
+        if self._alarm_activated_at is not None:
+            self._alarm_activated_at = self._schedule.now
 
-    def is_disarmed(self):
-        if self._alarmed_at is None:
+    def is_alarm_disarmed(self):
+        if self._alarm_activated_at is None:
             return True
-        is_late = self._schedule.now > self._alarmed_at + ALARM_SETTLE_US
-        return is_late and not any(node.machine.alarms.active for node in self._fleet.active_nodes if node.is_serving)
+        is_past_commit_deadline = self._schedule.now > self._alarm_activated_at + ALARM_COMMIT_MAX_US
+        return is_past_commit_deadline and not any(
+            node.machine.alarms.active for node in self._fleet.active_nodes if node.is_serving
+        )
 
     def stop(self):
         self._running = False
@@ -155,11 +157,11 @@ class LoginWorkload:
 
     def count_watches(self, node_id):
         """Return the number of this workload's watches that the node may still have."""
-        return list(self._watch_nodes.values()).count(node_id)
+        return list(self._watch_node_by_envelope.values()).count(node_id)
 
-    def _schedule_after_pause(self, mean_us, step, *arguments):
+    def _schedule_after_pause(self, mean_pause_us, callback, *arguments):
         if self._running:
-            self._schedule.after(1 + round(self._rng.expovariate(1 / mean_us)), step, *arguments)
+            self._schedule.after(1 + round(self._rng.expovariate(1 / mean_pause_us)), callback, *arguments)
 
     def _choose_node(self, min_feature_level=3):
         """A running node at this feature level or higher, or None. Passwords need 3, and the etcd port 2."""
@@ -173,32 +175,32 @@ class LoginWorkload:
     # ---------------------------------------------------------------- the operator
 
     def _new_password(self):
-        return HASH_PREFIX + self._rng.randbytes(8).hex().encode(), self._rng.randbytes(32)
+        return PASSWORD_HASH_PREFIX + self._rng.randbytes(8).hex().encode(), self._rng.randbytes(32)
 
     def _send_operator_request(self):
         node = self._choose_node()
         if node is None:
-            self._schedule_after_pause(MEAN_CHANGE_PAUSE_US, self._send_operator_request)
+            self._schedule_after_pause(MEAN_OPERATOR_PAUSE_US, self._send_operator_request)
         else:
             op, *args = self._setup_requests[0] if self._setup_requests else self._choose_operator_request(node)
             if op == "alarm" and args[-1]:
-                self._alarmed_at = self._schedule.now
+                self._alarm_activated_at = self._schedule.now
                 self._report_fact(AlarmActivated())
             self._send(node, op, args, None, self._on_operator_response)
 
     def _on_operator_response(self, status, _result):
         if self._setup_requests and status in (STATUS_OK, errors.InvalidArgument.code):
             self._setup_requests.popleft()
-        self._schedule_after_pause(MS if self._setup_requests else MEAN_CHANGE_PAUSE_US, self._send_operator_request)
+        self._schedule_after_pause(MS if self._setup_requests else MEAN_OPERATOR_PAUSE_US, self._send_operator_request)
 
     def _choose_operator_request(self, node):
         if node.machine.alarms.active:
-            return "alarm", *ALARM, False
+            return "alarm", *NOSPACE_ALARM, False
         choice = self._rng.choice
-        user, role, keys = choice(USERS), choice(ROLES), choice(PERMISSION_RANGES)
-        weights = {
-            ("role_grant", role, *keys, choice(("read", "write", "readwrite", "readwrite"))): 6,
-            ("role_revoke", role, *keys): 5,
+        user, role, key_range = choice(USERS), choice(ROLES), choice(PERMISSION_RANGES)
+        request_weights = {
+            ("role_grant", role, *key_range, choice(("read", "write", "readwrite", "readwrite"))): 6,
+            ("role_revoke", role, *key_range): 5,
             ("role_add", role): 3,
             ("role_remove", role): 0.5,
             ("user_grant_role", user, role): 5,
@@ -212,9 +214,9 @@ class LoginWorkload:
             ("user_list",): 1,
             ("user_copies", choice((False, True))): 1,
             ("compact", max(2, node.machine.revision // 50 * 50 - 50), True): 2,
-            ("alarm", *ALARM, True): 0 if self._is_healed else 0.5,
+            ("alarm", *NOSPACE_ALARM, True): 0 if self._have_faults_ended else 0.5,
         }
-        return self._rng.choices(list(weights), list(weights.values()))[0]
+        return self._rng.choices(list(request_weights), list(request_weights.values()))[0]
 
     # ---------------------------------------------------------------- the clients
 
@@ -223,12 +225,14 @@ class LoginWorkload:
         if node is None:
             self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
         elif self._rng.random() < 0.3:
-            on_response = partial(self._on_barrier_response, user, node, node.machine, len(self._view.committed))
+            on_response = partial(
+                self._on_barrier_response, user, node, node.machine, len(self._cluster_view.committed)
+            )
             self._send(node, "user_login", (user,), None, on_response)
         else:
             self._send_client_request(user, node)
 
-    def _on_barrier_response(self, user, node, machine, barrier, status, result):
+    def _on_barrier_response(self, user, node, machine, barrier_index, status, result):
         if status != STATUS_OK or not node.is_serving or node.machine is not machine:
             self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
             return
@@ -236,11 +240,11 @@ class LoginWorkload:
         if token and (user not in self._logins or self._rng.random() < 0.5):
             self._logins[user] = Login(user, password_hash, token)
             self.counts["logins"] += 1
-        self._send_client_request(user, node, barrier)
+        self._send_client_request(user, node, barrier_index)
 
-    def _send_client_request(self, user, node, barrier=None):
+    def _send_client_request(self, user, node, barrier_index=None):
         key, login = self._rng.choice(KEYS), self._logins.get(user, Login())
-        weights = {
+        request_weights = {
             ("put", key, b"%d" % len(self.exchanges)): 10,
             ("get", key): 3,
             ("read_txn", (), (("get", key),)): 2,
@@ -249,7 +253,7 @@ class LoginWorkload:
             ("user_login", user): 0.5,
         }
         if lease := self._leases.get(user):
-            weights |= {
+            request_weights |= {
                 ("put", key, b"%d" % len(self.exchanges), False, lease): 6,
                 ("lease_keep_alive", (lease,)): 6,
                 ("lease_time_to_live", lease, True): 2,
@@ -257,9 +261,9 @@ class LoginWorkload:
             }
         elif user and node.machine.users.accounts.is_enabled:
             # A lease that is granted anonymously has no owner.
-            weights["lease_grant", LEASE_TTL_MS] = 20
-        op, *args = self._rng.choices(list(weights), list(weights.values()))[0]
-        self._send(node, op, args, login, partial(self._on_client_response, user, op), barrier)
+            request_weights["lease_grant", LEASE_TTL_MS] = 20
+        op, *args = self._rng.choices(list(request_weights), list(request_weights.values()))[0]
+        self._send(node, op, args, login, partial(self._on_client_response, user, op), barrier_index)
 
     def _on_client_response(self, user, op, status, result):
         if status == STATUS_OK and op == "lease_grant":
@@ -270,17 +274,19 @@ class LoginWorkload:
 
     # ---------------------------------------------------------------- messages
 
-    def _send(self, node, op, args, login, on_response, barrier=None):
+    def _send(self, node, op, args, login, on_response, barrier_index=None):
         """`on_response` gets the status and the result of the first response; the status is None after a timeout."""
-        allows_anonymous = not self._has_keys or self._rng.random() < 0.5
-        exchange = Exchange(op, tuple(args), login, allows_anonymous, node.node_id, len(self._view.committed), barrier)
+        allows_anonymous = not self._has_cluster_key or self._rng.random() < 0.5
+        exchange = Exchange(
+            op, tuple(args), login, allows_anonymous, node.node_id, len(self._cluster_view.committed), barrier_index
+        )
         sender = SUPERUSER if login is None else Credentials(allows_anonymous, login.token).pack()
         envelope = (b"etcd-%d" % len(self.exchanges), pack_caller(sender), b"")
         self.exchanges.append(exchange)
-        self._by_envelope[envelope] = exchange, on_response
+        self._exchanges_by_envelope[envelope] = exchange, on_response
         is_watch = op == "watch_range"
         if is_watch:
-            self._watch_nodes[envelope] = node.node_id
+            self._watch_node_by_envelope[envelope] = node.node_id
         consistency = LINEARIZABLE if op in ("get", "read_txn", "user_login", "user_list") else None
         node.receive_from_client(envelope, pack_request(op, 1, *args, timeout_ms=TIMEOUT_MS, consistency=consistency))
         self._schedule.after(
@@ -294,11 +300,11 @@ class LoginWorkload:
 
     def receive_response(self, envelope, body):
         """Record a node's response. Returns ClientDisconnected if the client has stopped waiting."""
-        exchange, on_response = self._by_envelope[envelope]
-        if HASH_PREFIX in body and (exchange.op != "user_login" or exchange.login is not None):
+        exchange, on_response = self._exchanges_by_envelope[envelope]
+        if PASSWORD_HASH_PREFIX in body and (exchange.op != "user_login" or exchange.login is not None):
             raise Violation(f"a response contains a password hash: {exchange}")
         if exchange.is_finished:
-            self._watch_nodes.pop(envelope, None)
+            self._watch_node_by_envelope.pop(envelope, None)
             return ClientDisconnected(envelope[0])
         for reply in unpack_replies(body):
             status, result = reply[R_STATUS], reply[R_RESULT:]
@@ -306,7 +312,7 @@ class LoginWorkload:
                 self._schedule.after(LATENCY_US, on_response, status, result)
             elif status in DENIED_CODES:
                 self.counts["watches_denied"] += 1
-            exchange.replies.append((len(self._view.committed), status, reply[R_REVISION], result))
+            exchange.replies.append((len(self._cluster_view.committed), status, reply[R_REVISION], result))
             if status != STATUS_OK:
-                self._watch_nodes.pop(envelope, None)
+                self._watch_node_by_envelope.pop(envelope, None)
         return None

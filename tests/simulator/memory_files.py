@@ -50,11 +50,11 @@ class MemoryDirectory(FileSystem):
         self.files = {}
         self.syncs_take_time = False
         """If True, an fsync returns immediately, and the changes are durable only after `finish_sync`."""
-        self._unsynced = []
-        self.dirty = set()
+        self._unsynced_changes = []
+        self.never_synced_files = set()
         """Files with content that was never synced."""
         self._armed_failures = {}
-        self._successes_left = Counter()
+        self._successes_before_failure = Counter()
         """By operation: the number of calls that still succeed before the armed failure."""
         self.on_open = _do_nothing
         """Called when a starting node opens the directory, before it lists the files."""
@@ -67,15 +67,15 @@ class MemoryDirectory(FileSystem):
 
     # Fault injection and inspection, for tests and the simulator.
 
-    def fail_next(self, operation, when=BEFORE, successes_first=0):
-        """Fail one `WRITE`, `COMMIT`, `READ` or `SYNC`, after `successes_first` successful calls.
+    def fail_next(self, operation, when=BEFORE, successes_before_failure=0):
+        """Fail one `WRITE`, `COMMIT`, `READ` or `SYNC`, after `successes_before_failure` successful calls.
 
         With `AFTER`, a commit takes effect before it fails.
         """
         assert operation in (WRITE, COMMIT, READ, SYNC)
         assert when == BEFORE or (operation, when) == (COMMIT, AFTER)
         self._armed_failures[operation] = when
-        self._successes_left[operation] = successes_first
+        self._successes_before_failure[operation] = successes_before_failure
 
     def heal(self):
         self._armed_failures.clear()
@@ -90,28 +90,28 @@ class MemoryDirectory(FileSystem):
     def crash(self, rng):
         """Simulate a power failure. Each unfinished or never-synced file is kept, truncated or lost at random."""
         self.finish_sync()
-        for name in sorted({*self.unfinished, *self.dirty.intersection(self.files)}):
-            roll = rng.random()
-            if roll < 1 / 3:
+        for name in sorted({*self.unfinished, *self.never_synced_files.intersection(self.files)}):
+            random_fraction = rng.random()
+            if random_fraction < 1 / 3:
                 del self.files[name]
-            elif roll < 2 / 3:
+            elif random_fraction < 2 / 3:
                 # Create a new object, so that handles from before the crash cannot modify the file.
                 self.files[name] = self.files[name][: rng.randint(0, len(self.files[name]))]
 
     @property
     def unsynced(self):
         """Number of changes of finished files that a crash may lose."""
-        return len(self._unsynced)
+        return len(self._unsynced_changes)
 
     def finish_sync(self):
-        self._unsynced.clear()
+        self._unsynced_changes.clear()
 
     def discard_unsynced(self, surviving=0, *, torn=False):
         """Revert all unsynced changes except the first `surviving`.
 
         With `torn`, half of the next write also remains.
         """
-        lost_changes = self._unsynced[surviving:]
+        lost_changes = self._unsynced_changes[surviving:]
         for name, previous_content, _, _ in reversed(lost_changes):
             if previous_content is None:
                 del self.files[name]
@@ -120,7 +120,7 @@ class MemoryDirectory(FileSystem):
         if torn and lost_changes[0].data:
             name, _, data, offset = lost_changes[0]
             _write_at(self.files[name], data[: len(data) // 2], offset)
-        self._unsynced.clear()
+        self._unsynced_changes.clear()
 
     @property
     def snapshot_names(self):
@@ -155,13 +155,13 @@ class MemoryDirectory(FileSystem):
 
     # Hooks for the file operations.
 
-    def raise_if_armed(self, operation, when=BEFORE):
+    def raise_if_failure_armed(self, operation, when=BEFORE):
         if self.is_full and operation in (WRITE, COMMIT) and when == BEFORE:
             self.failure_count += 1
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if self._armed_failures.get(operation) == when:
-            self._successes_left[operation] -= 1
-            if self._successes_left[operation] >= 0:
+            self._successes_before_failure[operation] -= 1
+            if self._successes_before_failure[operation] >= 0:
                 return
             del self._armed_failures[operation]
             self.failure_count += 1
@@ -171,7 +171,7 @@ class MemoryDirectory(FileSystem):
     def record_change(self, name, data, offset):
         """Record the content of a finished file before `data` is written, so that a crash can revert the write."""
         if not name.endswith(TEMP_SUFFIX):
-            self._unsynced.append(_Change(name, bytes(self.files[name]), data, offset))
+            self._unsynced_changes.append(_Change(name, bytes(self.files[name]), data, offset))
 
     # The methods of `FileSystem`.
 
@@ -192,15 +192,15 @@ class MemoryDirectory(FileSystem):
         self.on_open()
 
     def rename(self, old, new):
-        self.raise_if_armed(COMMIT, BEFORE)
+        self.raise_if_failure_armed(COMMIT, BEFORE)
         if old.name not in self.files:
             raise _not_found_error()
         previous_content = self.files.get(new.name)
-        self._unsynced.append(_Change(new.name, None if previous_content is None else bytes(previous_content)))
+        self._unsynced_changes.append(_Change(new.name, None if previous_content is None else bytes(previous_content)))
         self.files[new.name] = self.files.pop(old.name)
-        if old.name in self.dirty:
-            self.dirty.add(new.name)
-        self.raise_if_armed(COMMIT, AFTER)
+        if old.name in self.never_synced_files:
+            self.never_synced_files.add(new.name)
+        self.raise_if_failure_armed(COMMIT, AFTER)
         self.sync_directory(new)
 
     def unlink(self, path):
@@ -224,14 +224,14 @@ class _MemoryFile(WritableFile):
 
     def write(self, data, offset):
         try:
-            self._memory_dir.raise_if_armed(WRITE)
+            self._memory_dir.raise_if_failure_armed(WRITE)
         except OSError:
             if offset == self.size:
                 # A failed append leaves a partial write.
                 _write_at(self._content, data[: len(data) // 2], offset)
             raise
         self._memory_dir.record_change(self._name, data, offset)
-        self._memory_dir.dirty.add(self._name)
+        self._memory_dir.never_synced_files.add(self._name)
         _write_at(self._content, data, offset)
         self.size = len(self._content)
 
@@ -240,8 +240,8 @@ class _MemoryFile(WritableFile):
         self.size = 0
 
     def sync(self):
-        self._memory_dir.raise_if_armed(SYNC)
-        self._memory_dir.dirty.discard(self._name)
+        self._memory_dir.raise_if_failure_armed(SYNC)
+        self._memory_dir.never_synced_files.discard(self._name)
         self._memory_dir.sync_directory(Path())
 
     def close(self):
@@ -256,7 +256,7 @@ class _MemoryPath:
         self.name = name
 
     def open(self, _mode, /):
-        self._memory_dir.raise_if_armed(READ)
+        self._memory_dir.raise_if_failure_armed(READ)
         if self.name not in self._memory_dir.files:
             raise _not_found_error()
         return io.BytesIO(bytes(self._memory_dir.files[self.name]))

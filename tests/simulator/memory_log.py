@@ -20,7 +20,7 @@ AFTER = "after"
 NEVER = ""
 """When an injected write failure occurs: before the write takes effect, after that, or never."""
 
-LOG, META = "log", "meta"
+LOG_FAMILY, META_FAMILY = "log", "meta"
 
 
 class _Change(NamedTuple):
@@ -45,14 +45,14 @@ class MemoryBatch(list[_Change]):
         self.append(_Change(family, first, end=end))
 
 
-class _Image(dict[str, dict[bytes, bytes]]):
+class _DiskImage(dict[str, dict[bytes, bytes]]):
     """One state of the disk: the keys of each family."""
 
     def __init__(self):
-        super().__init__({LOG: {}, META: {}})
+        super().__init__({LOG_FAMILY: {}, META_FAMILY: {}})
 
     def copy(self):
-        clone = _Image()
+        clone = _DiskImage()
         for family, values in self.items():
             clone[family] = values.copy()
         return clone
@@ -73,43 +73,43 @@ class MemoryDatabase:
     """`RocksDatabase` in memory."""
 
     path = Path("memory")
-    log_family, meta_family = LOG, META
+    log_family, meta_family = LOG_FAMILY, META_FAMILY
 
     def __init__(self):
         self.syncs_take_time = False
         """If True, a synced write returns immediately, and is durable only after `sync`."""
-        self._visible = _Image()
-        self._durable = _Image()
-        self._unsynced = []
+        self._visible_image = _DiskImage()
+        self._durable_image = _DiskImage()
+        self._unsynced_batches = []
         self._durable_batches = []
         """Every batch that has become durable, in order."""
-        self._open = False
-        self._fail_next = NEVER
+        self._is_open = False
+        self._next_write_failure = NEVER
 
     # Fault injection and inspection, for tests and the simulator.
 
     def fail_next_write(self, when=BEFORE):
         """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
         assert when in (BEFORE, AFTER, NEVER)
-        self._fail_next = when
+        self._next_write_failure = when
 
     def crash(self, surviving=0):
         """Simulate a power failure, which keeps only the first `surviving` unsynced batches and closes the database."""
-        for batch in self._unsynced[:surviving]:
+        for batch in self._unsynced_batches[:surviving]:
             self._make_durable(batch)
-        self._visible = self._durable.copy()
-        self._unsynced.clear()
+        self._visible_image = self._durable_image.copy()
+        self._unsynced_batches.clear()
         self.close()
 
     @property
     def unsynced(self):
         """Number of batches that a crash may lose."""
-        return len(self._unsynced)
+        return len(self._unsynced_batches)
 
     def sync(self):
-        for batch in self._unsynced:
+        for batch in self._unsynced_batches:
             self._make_durable(batch)
-        self._unsynced.clear()
+        self._unsynced_batches.clear()
 
     @property
     def durable_batch_count(self):
@@ -121,50 +121,50 @@ class MemoryDatabase:
         clone = MemoryDatabase()
         for batch in self._durable_batches[:batch_count]:
             clone._make_durable(batch)
-        clone._visible = clone._durable.copy()
+        clone._visible_image = clone._durable_image.copy()
         return clone
 
     @property
     def entries(self):
         """The stored log entries by key, including unsynced entries."""
-        return self._visible[LOG]
+        return self._visible_image[LOG_FAMILY]
 
     def corrupt_entry(self, key, data):
         """Overwrite the stored log entry at `key` with `data`."""
-        for image in (self._visible, self._durable):
-            image[LOG][key] = data
+        for image in (self._visible_image, self._durable_image):
+            image[LOG_FAMILY][key] = data
 
     def delete_meta(self, key):
-        for image in (self._visible, self._durable):
-            del image[META][key]
+        for image in (self._visible_image, self._durable_image):
+            del image[META_FAMILY][key]
 
     # The methods of `RocksDatabase`.
 
     def open(self):
-        assert not self._open, "the database is already open"
-        self._open = True
+        assert not self._is_open, "the database is already open"
+        self._is_open = True
 
     def batch(self):
         return MemoryBatch()
 
     def write(self, batch, *, synced):
-        assert self._open, "the database is not open"
-        failure, self._fail_next = self._fail_next, NEVER
+        assert self._is_open, "the database is not open"
+        failure, self._next_write_failure = self._next_write_failure, NEVER
         if failure != BEFORE:
-            self._visible.apply(batch)
-            self._unsynced.append(batch)
+            self._visible_image.apply(batch)
+            self._unsynced_batches.append(batch)
         if failure:
             raise DiskFailed("injected disk failure")
         if synced and not self.syncs_take_time:
             self.sync()
 
     def get(self, key):
-        assert self._open, "the database is not open"
-        return self._visible[self.log_family].get(key)
+        assert self._is_open, "the database is not open"
+        return self._visible_image[self.log_family].get(key)
 
     def get_meta(self, key):
-        assert self._open, "the database is not open"
-        return self._visible[self.meta_family].get(key)
+        assert self._is_open, "the database is not open"
+        return self._visible_image[self.meta_family].get(key)
 
     def scan(self, first):
         yield from sorted(item for item in self.entries.items() if item[0] >= first)
@@ -174,18 +174,18 @@ class MemoryDatabase:
 
     def set_aside(self):
         batch = self.batch()
-        for family in (LOG, META):
+        for family in (LOG_FAMILY, META_FAMILY):
             batch.delete_range(b"", b"\xff" * 9, family)
-        self._visible.apply(batch)
-        self._unsynced.append(batch)
+        self._visible_image.apply(batch)
+        self._unsynced_batches.append(batch)
         self.sync()
 
     def close(self):
         """Close the database. Unsynced writes remain, because the operating system keeps them when a process exits."""
-        self._open = False
+        self._is_open = False
 
     def _make_durable(self, batch):
-        self._durable.apply(batch)
+        self._durable_image.apply(batch)
         self._durable_batches.append(batch)
 
 

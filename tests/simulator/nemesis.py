@@ -1,7 +1,7 @@
 """The fault injector. It executes the plan from `faults.py` until the fault phase ends.
 
 It often targets the leader, where faults do the most harm. `counts` counts the faults that started and found a target,
-and `injected` describes them. Their effects appear in the counters of the network, the disks and the nodes.
+and `injected_faults` describes them. Their effects appear in the counters of the network, the disks and the nodes.
 """
 
 from collections import Counter
@@ -31,59 +31,75 @@ _PROCESSES = (LOG, CONSENSUS, KV)
 class Nemesis:
     """Injects the planned faults. The method `_KIND` injects a fault of that kind, and returns its description.
 
-    `make_rng` gives each fault its own random stream. `selected_numbers` restricts the run to those faults, and None
-    selects all. `client_cuts` holds the (client, node) pairs between which all messages are dropped.
+    `make_rng` gives each fault its own random stream. `selected_fault_numbers` restricts the run to those faults, and
+    None selects all. `client_partitions` holds the (client, node) pairs between which all messages are dropped.
     """
 
     def __init__(
-        self, schedule, make_rng, nodes, network, settings, selected_numbers, trace, changes, revoke, rolling_upgrade
+        self,
+        schedule,
+        make_rng,
+        nodes,
+        network,
+        settings,
+        selected_fault_numbers,
+        trace,
+        member_changes,
+        revoke_access,
+        rolling_upgrade,
     ):
         self.counts = Counter()
-        self.injected = []
-        self.planned = ()
-        self.client_cuts = set()
+        self.injected_faults = []
+        self.planned_faults = ()
+        self.client_partitions = set()
         self._schedule = schedule
         self._make_rng = make_rng
         self._nodes = nodes
         self._network = network
         self._client_numbers = settings.client_numbers
-        self._election_ms = settings.config.election_max_ms
+        self._election_max_ms = settings.config.election_max_ms
         self._has_snapshots = settings.snapshots
-        self._revoke_access = revoke if settings.access_keys else None
-        self._changes = changes if settings.member_changes else None
+        self._revoke_access = revoke_access if settings.access_keys else None
+        self._member_changes = member_changes if settings.member_changes else None
         self._rolling_upgrade = rolling_upgrade if settings.rolling_upgrade else None
         self._snapshot_faults = SnapshotFaults(schedule, nodes, network)
         self._full_disks = FullDisks(schedule, nodes)
-        self._selected_numbers = selected_numbers
+        self._selected_fault_numbers = selected_fault_numbers
         self._trace = trace
         self._running = True
-        self._leader_chance = make_rng("leader share").choice((0.3, 0.6, 0.9))
+        self._leader_victim_chance = make_rng("leader share").choice((0.3, 0.6, 0.9))
         self._rng = make_rng("nothing yet")
 
-    def start(self, duration_us, earliest_us):
-        """Plan the faults of the next `duration_us` microseconds, none of them before `earliest_us`."""
-        faults = plan_faults(self._make_rng("plan"), len(self._nodes), duration_us, earliest_us, self._has_snapshots)
+    def start(self, duration_us, earliest_fault_us):
+        """Plan the faults of the next `duration_us` microseconds, none of them before `earliest_fault_us`."""
+        faults = plan_faults(
+            self._make_rng("plan"), len(self._nodes), duration_us, earliest_fault_us, self._has_snapshots
+        )
         faults += plan_independent_faults(
-            DISK_FULL, self._make_rng("full disks"), duration_us, earliest_us, len(faults)
+            DISK_FULL, self._make_rng("full disks"), duration_us, earliest_fault_us, len(faults)
         )
         if self._has_snapshots:
             faults += plan_independent_faults(
-                FAIL_SNAPSHOT_READ, self._make_rng("failing reads"), duration_us, earliest_us, len(faults)
+                FAIL_SNAPSHOT_READ, self._make_rng("failing reads"), duration_us, earliest_fault_us, len(faults)
             )
-        if self._changes:
+        if self._member_changes:
             faults += plan_independent_faults(
-                CHANGE_MEMBERS, self._make_rng("changes"), duration_us, earliest_us, len(faults)
+                CHANGE_MEMBERS, self._make_rng("changes"), duration_us, earliest_fault_us, len(faults)
             )
         if self._revoke_access:
             faults += plan_independent_faults(
-                REVOKE, self._make_rng("revocations"), duration_us, earliest_us, len(faults)
+                REVOKE, self._make_rng("revocations"), duration_us, earliest_fault_us, len(faults)
             )
         if self._rolling_upgrade:
-            faults += plan_independent_faults(UPGRADE, self._make_rng("updates"), duration_us, earliest_us, len(faults))
-        self.planned = tuple(
-            fault for fault in faults if self._selected_numbers is None or fault.number in self._selected_numbers
+            faults += plan_independent_faults(
+                UPGRADE, self._make_rng("updates"), duration_us, earliest_fault_us, len(faults)
+            )
+        self.planned_faults = tuple(
+            fault
+            for fault in faults
+            if self._selected_fault_numbers is None or fault.number in self._selected_fault_numbers
         )
-        for fault in self.planned:
+        for fault in self.planned_faults:
             self._schedule.at(self._schedule.now + fault.delay_us, self._inject, fault)
 
     def stop(self):
@@ -100,23 +116,26 @@ class Nemesis:
     @property
     def effective_fault_count(self):
         """The number of injected faults that found a target."""
-        return sum(injected.fault.kind != HEAL and injected.description != NO_TARGET for injected in self.injected)
+        return sum(
+            injected_fault.fault.kind != HEAL and injected_fault.description != NO_TARGET
+            for injected_fault in self.injected_faults
+        )
 
     def _inject(self, fault):
         if not self._running:
             return
         self._rng = self._make_rng(f"fault {fault.number}")
         description = getattr(self, f"_{fault.kind}")() or NO_TARGET
-        self.injected.append(InjectedFault(fault, description))
+        self.injected_faults.append(InjectedFault(fault, description))
         self._trace.add(self._schedule.now, "fault", fault.kind, description)
         self.counts[fault.kind] += description != NO_TARGET
 
     def _choose_victim(self):
         leaders = [node for node in self._nodes if node.is_up and node.role.role == "leader"]
-        if leaders and self._rng.random() < self._leader_chance:
+        if leaders and self._rng.random() < self._leader_victim_chance:
             return max(leaders, key=lambda node: node.role.term)
-        running = [node for node in self._nodes if node.is_up]
-        return self._rng.choice(running or self._nodes)
+        running_nodes = [node for node in self._nodes if node.is_up]
+        return self._rng.choice(running_nodes or self._nodes)
 
     def _draw_duration_us(self, max_ms):
         """Draw the duration of a fault, which is usually short and occasionally close to `max_ms`."""
@@ -129,9 +148,9 @@ class Nemesis:
         if not node.is_up:
             return NO_TARGET
         node.crash()
-        down_us = self._draw_duration_us(5_000)
-        self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
-        return f"node {node.node_id} for {down_us / SECOND:.3f} s"
+        downtime_us = self._draw_duration_us(5_000)
+        self._schedule.after(downtime_us, node.boot_if_down, node.boot_epoch)
+        return f"node {node.node_id} for {downtime_us / SECOND:.3f} s"
 
     def _crash_all(self):
         if not any(node.is_up for node in self._nodes):
@@ -142,17 +161,19 @@ class Nemesis:
         return "all nodes crash"
 
     def _kill(self):
-        node, name = self._choose_victim(), self._rng.choice(_PROCESSES)
-        node.kill(name)
-        return f"{name} of node {node.node_id}" if node.is_up else NO_TARGET
+        node, process_name = self._choose_victim(), self._rng.choice(_PROCESSES)
+        node.kill(process_name)
+        return f"{process_name} of node {node.node_id}" if node.is_up else NO_TARGET
 
     def _pause(self):
         node = self._choose_victim()
-        names = _PROCESSES if self._rng.random() < 0.4 else (self._rng.choice(_PROCESSES),)
+        process_names = _PROCESSES if self._rng.random() < 0.4 else (self._rng.choice(_PROCESSES),)
         duration_us = self._draw_duration_us(6_000)
-        self._pause_processes(node, names, duration_us)
+        self._pause_processes(node, process_names, duration_us)
         return (
-            f"{', '.join(names)} of node {node.node_id} for {duration_us / SECOND:.3f} s" if node.is_up else NO_TARGET
+            f"{', '.join(process_names)} of node {node.node_id} for {duration_us / SECOND:.3f} s"
+            if node.is_up
+            else NO_TARGET
         )
 
     def _pause_all(self):
@@ -164,20 +185,20 @@ class Nemesis:
             self._pause_processes(node, _PROCESSES, duration_us + self._rng.randrange(200 * MS))
         self._schedule.after(
             duration_us,
-            self._count_freeze,
+            self._count_if_all_nodes_paused,
             {node: node.counts[_CONSENSUS_PAUSED_EFFECT] for node in self._nodes if node.is_up},
         )
         return f"all nodes pause for {duration_us / SECOND:.3f} s"
 
-    def _count_freeze(self, pause_counts):
+    def _count_if_all_nodes_paused(self, pause_counts):
         """Count the fault as effective if it delayed the consensus process of every node."""
         self.counts["all_nodes_paused"] += all(
             node.counts[_CONSENSUS_PAUSED_EFFECT] > previous_count for node, previous_count in pause_counts.items()
         )
 
-    def _pause_processes(self, node, names, duration_us):
-        for name in names:
-            node.pause(name)
+    def _pause_processes(self, node, process_names, duration_us):
+        for process_name in process_names:
+            node.pause(process_name)
         self._schedule.after(duration_us, node.resume)
 
     # ---------------------------------------------------------------- disks
@@ -200,7 +221,7 @@ class Nemesis:
         node = self._choose_victim()
         if not node.is_up:
             return NO_TARGET
-        mark_failure = self._rng.choice((BEFORE, AFTER)) if self._rng.random() < MARK_FAILURE_CHANCE else NEVER
+        mark_failure = self._rng.choice((BEFORE, AFTER)) if self._rng.random() < MARK_WRITE_FAILURE_CHANCE else NEVER
         node.disk.fail_next_write(mark_failure)
         return f"node {node.node_id}, at its next write{'' if mark_failure == NEVER else ' of the mark'}"
 
@@ -220,15 +241,17 @@ class Nemesis:
         node = self._choose_victim()
         if not node.is_up:
             return NO_TARGET
-        node.disk.max_extra_sync_us = max(node.disk.max_extra_sync_us, TEAR_SYNC_US)
-        self._crash_when_writes_pending(node, node.boot_epoch, self._schedule.now + TEAR_LIMIT_US)
+        node.disk.max_extra_sync_us = max(node.disk.max_extra_sync_us, TORN_WRITE_SYNC_DELAY_US)
+        self._crash_when_writes_pending(node, node.boot_epoch, self._schedule.now + TORN_WRITE_TIMEOUT_US)
         return f"node {node.node_id}, as soon as two writes are pending"
 
     def _crash_when_writes_pending(self, node, boot_epoch, deadline):
         if not self._running or node.boot_epoch != boot_epoch or not node.is_up or self._schedule.now > deadline:
             return
         if node.disk.unsynced < 2:
-            self._schedule.after(TEAR_POLL_US, self._crash_when_writes_pending, node, boot_epoch, deadline)
+            self._schedule.after(
+                TORN_WRITE_POLL_INTERVAL_US, self._crash_when_writes_pending, node, boot_epoch, deadline
+            )
             return
         node.crash()
         self.counts["crashes_with_pending_writes"] += not node.is_up
@@ -236,16 +259,16 @@ class Nemesis:
 
     def _can_lose_state(self, node):
         """Whether only a minority would be without state. A node without state cannot become leader."""
-        if self._changes is not None:
-            return self._changes.can_lose_state()
-        stateless_others = sum(not other.disk.has_state for other in self._nodes if other is not node)
-        return stateless_others + 1 <= (len(self._nodes) - 1) // 2
+        if self._member_changes is not None:
+            return self._member_changes.can_lose_state()
+        stateless_peer_count = sum(not other.disk.has_recoverable_state for other in self._nodes if other is not node)
+        return stateless_peer_count + 1 <= (len(self._nodes) - 1) // 2
 
     # ---------------------------------------------------------------- members
 
     def _change_members(self):
-        assert self._changes is not None, "the simulation has no membership changes"
-        return self._changes.inject_changes(self._rng)
+        assert self._member_changes is not None, "the simulation has no membership changes"
+        return self._member_changes.inject_changes(self._rng)
 
     def _upgrade(self):
         assert self._rolling_upgrade is not None, "the simulation has no rolling upgrade"
@@ -292,26 +315,26 @@ class Nemesis:
 
     def _partition_client(self):
         client, node = self._rng.choice(self._client_numbers), self._choose_victim()
-        self.client_cuts.add((client, node.node_id))
+        self.client_partitions.add((client, node.node_id))
         return f"client {client} from node {node.node_id}"
 
     def _isolate(self):
         inward, outward = self._rng.choice(((True, True), (True, True), (True, False), (False, True)))
-        node, reset = self._choose_victim(), self._should_reset()
-        self._network.isolate(node.node_id, inward, outward, reset)
+        node, should_reset = self._choose_victim(), self._should_reset_connections()
+        self._network.isolate(node.node_id, inward, outward, should_reset)
         directions = "both ways" if inward and outward else "inward" if inward else "outward"
-        return f"node {node.node_id} {directions}{_describe_reset(reset)}"
+        return f"node {node.node_id} {directions}{_describe_reset(should_reset)}"
 
     def _isolate_leader(self):
         """Isolate the leader from its peers for about one to ten election timeouts. Clients can still reach it."""
-        running = [node for node in self._nodes if node.is_up]
-        if not running:
+        running_nodes = [node for node in self._nodes if node.is_up]
+        if not running_nodes:
             return NO_TARGET
         # If there is no leader, choose the node with the highest term.
-        leader = max(running, key=lambda node: (node.role.role == "leader", node.role.term))
+        leader = max(running_nodes, key=lambda node: (node.role.role == "leader", node.role.term))
         self._network.isolate(leader.node_id, inward=True, outward=True, reset=False)
-        timeouts = self._rng.uniform(0.5, self._rng.choice((3.0, 10.0)))
-        duration_us = round(timeouts * self._election_ms * MS)
+        election_timeout_count = self._rng.uniform(0.5, self._rng.choice((3.0, 10.0)))
+        duration_us = round(election_timeout_count * self._election_max_ms * MS)
         self._schedule.after(duration_us, self._network.rejoin, leader.node_id)
         return f"node {leader.node_id} is isolated for {duration_us / SECOND:.3f} s"
 
@@ -329,50 +352,50 @@ class Nemesis:
 
     def _partition(self):
         side = frozenset(self._rng.sample(self._node_ids(), self._rng.randint(1, len(self._nodes) - 1)))
-        reset = self._should_reset()
-        self._network.partition(side, reset)
-        return f"{sorted(side)} from the others{_describe_reset(reset)}"
+        should_reset = self._should_reset_connections()
+        self._network.partition(side, should_reset)
+        return f"{sorted(side)} from the others{_describe_reset(should_reset)}"
 
     def _ring(self):
-        pairs, distances = ring_partition(ids := self._shuffled_node_ids())
-        return f"each node reaches those {distances} away in {ids}{self._keep_only_links(pairs)}"
+        node_pairs, distances = ring_partition(node_ids := self._shuffled_node_ids())
+        return f"each node reaches those {distances} away in {node_ids}{self._keep_only_links(node_pairs)}"
 
     def _bridge(self):
-        pairs, sides = bridge_partition(ids := self._shuffled_node_ids())
-        return f"only node {ids[0]} reaches both {sides[0]} and {sides[1]}{self._keep_only_links(pairs)}"
+        node_pairs, sides = bridge_partition(node_ids := self._shuffled_node_ids())
+        return f"only node {node_ids[0]} reaches both {sides[0]} and {sides[1]}{self._keep_only_links(node_pairs)}"
 
-    def _keep_only_links(self, pairs):
-        reset = self._should_reset()
-        self._network.keep_only_links(pairs, reset)
-        return _describe_reset(reset)
+    def _keep_only_links(self, node_pairs):
+        should_reset = self._should_reset_connections()
+        self._network.keep_only_links(node_pairs, should_reset)
+        return _describe_reset(should_reset)
 
     def _shuffled_node_ids(self):
-        ids = self._node_ids()
-        self._rng.shuffle(ids)
-        return ids
+        node_ids = self._node_ids()
+        self._rng.shuffle(node_ids)
+        return node_ids
 
     def _one_way_partition(self):
         sender = self._choose_victim().node_id
         receiver = self._rng.choice([node_id for node_id in self._node_ids() if node_id != sender])
         if self._rng.random() < 0.5:
             sender, receiver = receiver, sender
-        reset = self._should_reset()
-        self._network.cut(sender, receiver, reset)
-        return f"from node {sender} to node {receiver}{_describe_reset(reset)}"
+        should_reset = self._should_reset_connections()
+        self._network.cut(sender, receiver, should_reset)
+        return f"from node {sender} to node {receiver}{_describe_reset(should_reset)}"
 
     def _flap(self):
         """Repeatedly reset some connections of a node, while both ends keep running."""
         node, flap_count = self._choose_victim().node_id, self._rng.randint(1, 8)
         others = [other for other in self._node_ids() if other != node]
         others = self._rng.sample(others, self._rng.randint(1, len(others)))
-        pairs = [pair for other in others for pair in ((node, other), (other, node))]
+        node_pairs = [pair for other in others for pair in ((node, other), (other, node))]
         for flap_number in range(flap_count):
-            self._schedule.after(flap_number * SECOND, self._interrupt, pairs)
+            self._schedule.after(flap_number * SECOND, self._interrupt_links, node_pairs)
         return f"between node {node} and {others}, {flap_count} times"
 
-    def _interrupt(self, pairs):
+    def _interrupt_links(self, node_pairs):
         if self._running:
-            self._network.interrupt(pairs, self._rng.randrange(20 * MS, 100 * MS))
+            self._network.interrupt(node_pairs, self._rng.randrange(20 * MS, 100 * MS))
 
     def _clog(self):
         """Hold back all frames on some links for a while, and then deliver them at once."""
@@ -380,23 +403,27 @@ class Nemesis:
         duration_us = self._draw_duration_us(8_000)
         others = [other for other in self._node_ids() if other != node]
         others = self._rng.sample(others, self._rng.randint(1, len(others)))
-        pairs = [pair for other in others for pair in ((node, other), (other, node))]
-        clogged = [pair for pair in pairs if self._rng.random() < 0.6] or pairs
-        self._network.clog(clogged, duration_us)
-        return f"{', '.join(f'{a}>{b}' for a, b in clogged)} for {duration_us / SECOND:.3f} s"
+        node_pairs = [pair for other in others for pair in ((node, other), (other, node))]
+        clogged_pairs = [pair for pair in node_pairs if self._rng.random() < 0.6] or node_pairs
+        self._network.clog(clogged_pairs, duration_us)
+        links_text = ", ".join(f"{sender}>{receiver}" for sender, receiver in clogged_pairs)
+        return f"{links_text} for {duration_us / SECOND:.3f} s"
 
     def _degrade_network(self):
         choice = self._rng.choice
         loss, duplication, reordering = choice((0.0, 0.02, 0.2)), choice((0.0, 0.05, 0.2)), choice((0.0, 0.05, 0.2))
-        extra_us = choice((0, 5 * MS, 150 * MS))
-        if not (loss or duplication or reordering or extra_us):
+        max_extra_delay_us = choice((0, 5 * MS, 150 * MS))
+        if not (loss or duplication or reordering or max_extra_delay_us):
             loss = 0.1
-        self._network.degrade(loss, duplication, reordering, extra_us)
-        return f"loss {loss}, duplication {duplication}, reordering {reordering}, up to {extra_us / MS:.0f} ms late"
+        self._network.degrade(loss, duplication, reordering, max_extra_delay_us)
+        return (
+            f"loss {loss}, duplication {duplication}, reordering {reordering}, "
+            f"up to {max_extra_delay_us / MS:.0f} ms late"
+        )
 
     def _heal(self):
         self._network.heal()
-        self.client_cuts.clear()
+        self.client_partitions.clear()
         self._full_disks.free_all()
         for node in self._nodes:
             node.disk.heal()
@@ -405,19 +432,19 @@ class Nemesis:
     def _node_ids(self):
         return [node.node_id for node in self._nodes]
 
-    def _should_reset(self):
+    def _should_reset_connections(self):
         return self._rng.random() < 0.3
 
 
-MARK_FAILURE_CHANCE = 0.3
+MARK_WRITE_FAILURE_CHANCE = 0.3
 """The fraction of injected write failures that hit the durable mark instead of the log."""
 _CONSENSUS_PAUSED_EFFECT = f"paused {CONSENSUS}"
-TEAR_SYNC_US = 600 * MS
+TORN_WRITE_SYNC_DELAY_US = 600 * MS
 """The maximum fsync delay that lets writes accumulate before a torn write."""
-TEAR_LIMIT_US = 6 * SECOND
-TEAR_POLL_US = 2 * MS
+TORN_WRITE_TIMEOUT_US = 6 * SECOND
+TORN_WRITE_POLL_INTERVAL_US = 2 * MS
 """The time limit and the polling interval for the wait until several writes are pending."""
 
 
-def _describe_reset(reset):
-    return ", with resets" if reset else ""
+def _describe_reset(should_reset):
+    return ", with resets" if should_reset else ""

@@ -5,7 +5,7 @@ A link delays every frame, and may also drop, duplicate or reorder frames. In ad
 - *cut*: it silently drops everything.
 - *clogged*: it delivers nothing for a while, and then everything at once.
 - *down*: it rejects frames, like a TCP connection whose remote end is gone. A link also rejects frames while more than
-  `QUEUE_FRAMES` of a lane are in flight. The sender is notified of a rejection immediately.
+  `LANE_MAX_FRAMES` of a lane are in flight. The sender is notified of a rejection immediately.
 
 When a link goes down, its sender is notified a little later, and again after each refused connection attempt. When a
 host vanishes, there is no notification. Frames are bytes, so a message that cannot be serialized cannot be sent.
@@ -18,11 +18,11 @@ from collections import Counter
 
 from tests.simulator.schedule import MS
 
-QUEUE_FRAMES = 96
+LANE_MAX_FRAMES = 96
 """The maximum number of frames in flight on one lane of a link."""
 
-RECONNECT_US = 20 * MS
-RECONNECT_MAX_US = 500 * MS
+RECONNECT_MIN_DELAY_US = 20 * MS
+RECONNECT_MAX_DELAY_US = 500 * MS
 HOST_VANISH_CHANCE = 0.2
 """The chance that a node's host vanishes when the node stops, so that its peers get no connection reset."""
 
@@ -67,28 +67,28 @@ class Network:
     closes or a connection attempt fails.
     """
 
-    def __init__(self, schedule, rng, ids, deliver, on_closed=lambda _sender, _receiver: None):
+    def __init__(self, schedule, rng, node_ids, deliver, on_closed=lambda _sender, _receiver: None):
         self._schedule = schedule
         self._rng = rng
         self._deliver = deliver
         self._on_closed = on_closed
         self._latency_us = rng.choice((100, 300, 1 * MS, 10 * MS))
-        self.links = {(a, b): Link() for a in ids for b in ids if a != b}
-        self._ids = list(ids)
-        self._stopped = set()
+        self.links = {(sender, receiver): Link() for sender in node_ids for receiver in node_ids if sender != receiver}
+        self._node_ids = list(node_ids)
+        self._stopped_node_ids = set()
         """Nodes that are not running: links to them are down."""
         self.counts = Counter()
 
     def add_node(self, node_id):
-        for other in self._ids:
+        for other in self._node_ids:
             self.links[node_id, other], self.links[other, node_id] = Link(), Link()
-        self._ids.append(node_id)
-        self._stopped.add(node_id)
+        self._node_ids.append(node_id)
+        self._stopped_node_ids.add(node_id)
 
     def send(self, sender, receiver, frame, lane=0):
         """Send a frame on lane 0 or 1. Returns False if the link rejects it."""
         link = self.links[sender, receiver]
-        if self._is_down((sender, receiver)) or link.in_flight[lane] >= QUEUE_FRAMES:
+        if self._is_down((sender, receiver)) or link.in_flight[lane] >= LANE_MAX_FRAMES:
             self.counts["frames_rejected"] += 1
             return False
         self.counts["sent"] += 1
@@ -120,9 +120,9 @@ class Network:
         else:
             arrives_at = link.last_arrival_at[lane] = max(arrives_at, link.last_arrival_at[lane])
         link.in_flight[lane] += 1
-        self._schedule.at(arrives_at, self._arrive, link, receiver, frame, lane)
+        self._schedule.at(arrives_at, self._on_frame_arrival, link, receiver, frame, lane)
 
-    def _arrive(self, link, receiver, frame, lane):
+    def _on_frame_arrival(self, link, receiver, frame, lane):
         link.in_flight[lane] -= 1
         if link.is_cut:
             self.counts["lost"] += 1
@@ -139,30 +139,32 @@ class Network:
     # ---------------------------------------------------------------- connections
 
     def start(self, node_id):
-        self._stopped.discard(node_id)
+        self._stopped_node_ids.discard(node_id)
 
     def stop(self, node_id):
         """The node has stopped. Its connections close, unless its host has vanished with it."""
-        self._stopped.add(node_id)
+        self._stopped_node_ids.add(node_id)
         if self._rng.random() >= HOST_VANISH_CHANCE:
             for pair in self.links:
                 if pair[1] == node_id:
                     self._disconnect(pair)
 
     def _is_down(self, pair):
-        return self.links[pair].is_down or pair[1] in self._stopped
+        return self.links[pair].is_down or pair[1] in self._stopped_node_ids
 
     def _disconnect(self, pair):
         link = self.links[pair]
         link.disconnect_count += 1
-        noticed_us = round(self._rng.expovariate(1 / self._latency_us))
-        self._schedule.after(noticed_us, self._retry_connect, pair, link.disconnect_count, RECONNECT_US)
+        detection_delay_us = round(self._rng.expovariate(1 / self._latency_us))
+        self._schedule.after(
+            detection_delay_us, self._retry_connect, pair, link.disconnect_count, RECONNECT_MIN_DELAY_US
+        )
 
     def _retry_connect(self, pair, disconnect_count, pause_us):
         if disconnect_count == self.links[pair].disconnect_count and self._is_down(pair):
             self._on_closed(*pair)
             self._schedule.after(
-                pause_us, self._retry_connect, pair, disconnect_count, min(2 * pause_us, RECONNECT_MAX_US)
+                pause_us, self._retry_connect, pair, disconnect_count, min(2 * pause_us, RECONNECT_MAX_DELAY_US)
             )
 
     def _sever(self, pair, reset):
@@ -212,10 +214,10 @@ class Network:
             self.links[pair].is_clogged = True
             self._schedule.after(duration_us, self._unclog, pair)
 
-    def partition(self, side, reset):
-        """Sever all links between the nodes in `side` and the other nodes."""
+    def partition(self, side_node_ids, reset):
+        """Sever all links between the nodes in `side_node_ids` and the other nodes."""
         for sender, receiver in self.links:
-            if (sender in side) != (receiver in side):
+            if (sender in side_node_ids) != (receiver in side_node_ids):
                 self._sever((sender, receiver), reset)
 
     def degrade(self, drop_chance, duplicate_chance, reorder_chance, max_extra_delay_us):

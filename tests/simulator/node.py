@@ -66,7 +66,7 @@ from tests.simulator.snapshot_steps import SnapshotSteps
 from tests.simulator.wall_clock import WallClock
 
 _BULK_MESSAGES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
-_NO_FAILURES = []
+_NO_SEND_FAILURES = []
 _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
 
@@ -86,13 +86,13 @@ class Node:
         """Whether the disk has lost acknowledged data, or the node was replaced. It must then give up its ID."""
         self.on_history_conflict = None
         """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
-        self.replaces = () if predecessor is None else (predecessor.node_id, *predecessor.replaces)
+        self.previous_node_ids = () if predecessor is None else (predecessor.node_id, *predecessor.previous_node_ids)
         """The earlier node IDs of this data directory."""
         self.disk = Disk(rng, self._on_durable) if predecessor is None else predecessor.disk
         if predecessor is not None:
             self.disk.on_durable = self._on_durable
-            purged, terms = self.disk.prepare_for_new_id(predecessor.node_id, founding.cluster_id)
-            env.report_fact(DiskInherited(node_id, predecessor.node_id, purged, terms))
+            purged_index, entry_terms = self.disk.prepare_for_new_id(predecessor.node_id, founding.cluster_id)
+            env.report_fact(DiskInherited(node_id, predecessor.node_id, purged_index, entry_terms))
         self.is_up = self.is_serving = False
         """Whether the node is running, and whether its client port is open."""
         self.old_feature_level = 0
@@ -115,20 +115,20 @@ class Node:
         self._last_arrival_at = {}
         self._peer_addresses = {}
         """By node ID: the address of each peer that consensus has requested a link to."""
-        self._kv = None
+        self._kv_server = None
         self._consensus = None
 
     @property
     def machine(self):
-        return self._kv.machine
+        return self._kv_server.machine
 
     @property
     def is_ready(self):
-        return self.is_up and self._kv.ready
+        return self.is_up and self._kv_server.ready
 
     @property
     def watch_count(self):
-        return self._kv.watches.count
+        return self._kv_server.watches.count
 
     def _free_bytes(self):
         free_bytes = self.disk.free_bytes(self._env.schedule.now)
@@ -141,7 +141,7 @@ class Node:
         """The accumulated drift of the node's monotonic clock."""
         return self._clock.error_ms()
 
-    def _count(self, effect):
+    def _count_effect(self, effect):
         self.counts[effect] += 1
 
     # ---------------------------------------------------------------- lifecycle
@@ -155,26 +155,26 @@ class Node:
         config = replace(self._config, raft_advertise=self.address, client_advertise=self.client_address)
         env.trace.add(env.schedule.now, "boot", self.node_id, self.boot_epoch)
         env.report_fact(NodeBooted(self.node_id, self.boot_epoch))
-        self.read_only = self.disk.fill_generation > 0
+        self.read_only = self.disk.disk_full_generation > 0
         if self.read_only:
-            self._count("started_read_only")
+            self._count_effect("started_read_only")
             env.report_fact(StartedReadOnly(self.node_id))
-        boot_info = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
-        snapshot_files = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
+        boot_info = Boot(config, identity, self.founding, 1, self.read_only, self.previous_node_ids)
+        snapshot_files = SnapshotFiles(self._open_snapshot_dir(), Counter(), read_only=self.read_only)
         start_job = make_job_starter(self._rng, self._started_jobs, lambda: self.has_slow_jobs)
         kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
-        self._kv = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, start_job)
+        self._kv_server = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, start_job)
         if self.old_feature_level:
-            self._kv.max_feature_level = self.old_feature_level
-        self._kv.on_snapshot_loaded = self._on_snapshot_loaded
-        stage = SnapshotIo(self._snapshots(), identity.cluster_id)
+            self._kv_server.max_feature_level = self.old_feature_level
+        self._kv_server.on_snapshot_loaded = self._on_snapshot_loaded
+        snapshot_io = SnapshotIo(self._open_snapshot_dir(), identity.cluster_id)
         self._consensus = ObservedConsensus(boot_info, self._rng, self.wall_clock.read, Counter())
         if self.old_feature_level:
             # Like releases up to 0.3.0, so that its followers use the history check for an old leader.
             self._consensus._boot_nonce = 0
         disk = self.disk
-        log_writer = LogWriter(boot_info, disk, disk.mark, stage, null_stopwatch, self._free_bytes)
-        handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv}
+        log_writer = LogWriter(boot_info, disk, disk.mark, snapshot_io, null_stopwatch, self._free_bytes)
+        handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv_server}
         self._last_arrival_at, self._peer_addresses = {}, {}
         self.role, self.low_space = _STARTING_ROLE, False
         self._processes = {
@@ -182,16 +182,16 @@ class Node:
             for name, handler in handlers.items()
         }
         for name, process in self._processes.items():
-            process.on_delayed_by_pause = partial(self._count, f"paused {name}")
+            process.on_delayed_by_pause = partial(self._count_effect, f"paused {name}")
             if self.on_history_conflict is not None:
                 process.on_history_conflict = partial(self.on_history_conflict, self)
-        writer = self._processes[LOG]
-        writer.iteration_duration_us, writer.finish_sync, writer.is_syncing = (
+        log_writer_process = self._processes[LOG]
+        log_writer_process.iteration_duration_us, log_writer_process.finish_sync, log_writer_process.is_syncing = (
             disk.start_sync,
             disk.finish_sync,
             lambda: disk.is_busy,
         )
-        for process in (writer, self._processes[KV]):
+        for process in (log_writer_process, self._processes[KV]):
             process.is_failure_expected, process.on_exit = disk.has_failed, self._on_process_exit
         self._processes[KV].on_state_lost = self.snapshot_steps.on_state_lost
         self._processes[CONSENSUS].on_receive = self._on_consensus_receive
@@ -208,7 +208,7 @@ class Node:
         env = self._env
         env.trace.add(env.schedule.now, "crash", self.node_id)
         self.is_up = self.is_serving = False
-        self._count("crashed")
+        self._count_effect("crashed")
         for process in self._processes.values():
             process.is_alive = False
         env.network.stop(self.node_id)
@@ -232,12 +232,12 @@ class Node:
         self.removal_reason = reason
         self.crash()
 
-    def kill(self, name):
+    def kill(self, process_name):
         """Kill one process. As under the supervisor, the other processes then exit and the node restarts."""
         if self.is_up:
-            self._env.trace.add(self._env.schedule.now, "kill", self.node_id, name)
-            self._processes[name].is_alive = False
-            self._count(f"killed {name}")
+            self._env.trace.add(self._env.schedule.now, "kill", self.node_id, process_name)
+            self._processes[process_name].is_alive = False
+            self._count_effect(f"killed {process_name}")
             self._on_process_exit()
 
     def _on_process_exit(self):
@@ -254,9 +254,9 @@ class Node:
         if not self.is_up and self.boot_epoch == boot_epoch and not self.removal_reason:
             self.boot()
 
-    def pause(self, name):
+    def pause(self, process_name):
         if self.is_up:
-            self._processes[name].pause()
+            self._processes[process_name].pause()
 
     def transfer_leadership(self, target_id):
         """Request a leadership transfer to `target_id`."""
@@ -281,7 +281,7 @@ class Node:
         else:
             self._env.report_fact(LogStartMoved(self.node_id, *change))
 
-    def _snapshots(self):
+    def _open_snapshot_dir(self):
         return MemorySnapshots(self.disk.directory, self.founding.cluster_id)
 
     def _on_snapshot_loaded(self, machine):
@@ -301,27 +301,27 @@ class Node:
         """The connection to another node was closed or refused."""
         if self.is_up and peer_id in self._peer_addresses:
             self._env.trace.add(self._env.schedule.now, "link down", self.node_id, peer_id)
-            self._count("links_down")
+            self._count_effect("links_down")
             self._processes[CONSENSUS].deliver([(LINKS, LinkDown(peer_id))])
 
     def receive_from_client(self, envelope, body):
         if self.is_serving:
-            env, name = self._env, envelope[0].decode()
-            env.trace.add(env.schedule.now, "request", self.node_id, name, crc32(body), payload=body)
+            env, client_name = self._env, envelope[0].decode()
+            env.trace.add(env.schedule.now, "request", self.node_id, client_name, crc32(body), payload=body)
             # The etcd port, which names its clients in the envelope, connects with the node's own key.
             is_etcd_port = env.keys is not None and len(envelope) > 2
-            key = self._kv.replica.identity.key if is_etcd_port else env.public_key_for(envelope)
-            self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, key))])
+            public_key = self._kv_server.replica.identity.key if is_etcd_port else env.public_key_for(envelope)
+            self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, public_key))])
 
-    def _route_outbox(self, name, outbox):
+    def _route_outbox(self, sender_name, outbox):
         """Send every message in a process's outbox. Returns the send failures, each with the edge that reports it."""
         local_messages = {}
         client_failures = {}
-        send_failures = _NO_FAILURES
+        send_failures = _NO_SEND_FAILURES
         for edge, message in outbox:
             if edge in self._processes:
                 local_messages.setdefault(edge, []).append(message)
-                self._report_local_message(name, edge, message)
+                self._report_local_message(sender_name, edge, message)
             elif edge == LINKS:
                 if isinstance(message, SetPeers):
                     self._peer_addresses = dict(message.addresses)
@@ -330,21 +330,21 @@ class Node:
             elif edge == CLIENTS:
                 self._send_to_client(message, client_failures)
             elif edge == PROBES:
-                self._send_query(message)
+                self._send_probe(message)
             elif edge == PEERS:
                 (requester_id,), reply = message
                 self._env.network.send(self.node_id, int(requester_id), reply)
             else:
                 assert edge == SUPERVISOR, f"no route for the edge {edge}"
         for edge, messages in local_messages.items():
-            self._send_to_process(name, edge, messages)
+            self._send_to_process(sender_name, edge, messages)
         return (
             [*send_failures, *((CLIENTS, failure) for failure in client_failures.values())]
             if client_failures
             else send_failures
         )
 
-    def _report_local_message(self, name, edge, message):
+    def _report_local_message(self, sender_name, edge, message):
         report_fact = self._env.report_fact
         if isinstance(message, local.Write):
             self.counts["truncations"] += message.truncate_from > 0
@@ -358,7 +358,7 @@ class Node:
             if message.entries:
                 self.counts["read_only_commits"] += self.read_only
                 report_fact(EntriesDelivered(self.node_id, message.entries))
-        elif isinstance(message, local.Applied) and name == KV:
+        elif isinstance(message, local.Applied) and sender_name == KV:
             report_fact(EntriesApplied(self.node_id, message.index))
         elif isinstance(message, local.ReadIndex):
             report_fact(ReadIndexRequested(self.node_id, message.id))
@@ -379,21 +379,21 @@ class Node:
             self.snapshot_steps.on_peer_receive(message.header, message.message, env.schedule.now)
             env.report_fact(MessageReceived(self.node_id, env.schedule.now, message.header, message.message))
 
-    def _send_to_process(self, name, edge, messages):
+    def _send_to_process(self, sender_name, edge, messages):
         frame = local.pack(self.boot_epoch, messages)
         now = self._env.schedule.now
-        self._env.trace.add(now, "local", self.node_id, name, edge, crc32(frame), payload=messages)
-        arrives_at = max(now + 30 + int(self._rng.random() * 100), self._last_arrival_at.get((name, edge), 0))
-        self._last_arrival_at[name, edge] = arrives_at
-        self._env.schedule.at(arrives_at, self._deliver_to_process, self._processes[edge], name, frame)
+        self._env.trace.add(now, "local", self.node_id, sender_name, edge, crc32(frame), payload=messages)
+        arrives_at = max(now + 30 + int(self._rng.random() * 100), self._last_arrival_at.get((sender_name, edge), 0))
+        self._last_arrival_at[sender_name, edge] = arrives_at
+        self._env.schedule.at(arrives_at, self._deliver_to_process, self._processes[edge], sender_name, frame)
 
     @staticmethod
     def _deliver_to_process(process, sender, frame):
         if process.is_alive:
             process.deliver([(sender, message) for message in local.unpack(frame)[1]])
 
-    def _send_to_peer(self, to_peer):
-        header, message = to_peer
+    def _send_to_peer(self, outgoing_message):
+        header, message = outgoing_message
         env = self._env
         # The frame goes to whichever node now listens at that address.
         receiver = env.node_id_at(self._peer_addresses.get(header.receiver, ""))
@@ -413,18 +413,18 @@ class Node:
             type(message).__name__,
             crc32(frame),
             was_accepted,
-            payload=to_peer,
+            payload=outgoing_message,
         )
         env.report_fact(MessageSent(header, message) if was_accepted else MessageNotSent(header, message))
         if was_accepted:
             self.snapshot_steps.on_peer_send(message)
         return was_accepted
 
-    def _send_query(self, query):
-        receiver = self._env.node_id_at(query.address)
+    def _send_probe(self, probe):
+        receiver = self._env.node_id_at(probe.address)
         if receiver not in (0, self.node_id):
             self.counts["probes_sent"] += 1
-            self._env.network.send(self.node_id, receiver, peer.pack(query.header, query.message))
+            self._env.network.send(self.node_id, receiver, peer.pack(probe.header, probe.message))
 
     def _send_to_client(self, message, client_failures):
         """Send a response. Like `ClientPort`, drop the iteration's later messages to a client after a failed send."""

@@ -11,10 +11,10 @@ from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, STATUS_OK,
 from tests.simulator.schedule import MS
 
 REQUEST_TIMEOUT_MS = 1_000
-GRACE_MS = 100
-RETRY_MS = 200
+RESPONSE_GRACE_MS = 100
+RETRY_DELAY_MS = 200
 TOTAL_TIMEOUT_MS = 8_000
-SETTLE_MS = 10_000
+ABANDONED_REQUEST_LIFETIME_MS = 10_000
 """How long an abandoned request may still take effect, for example because it is queued at a paused process."""
 RETRYABLE_ERRORS = (
     errors.NoLeader,
@@ -64,12 +64,12 @@ class Operator:
             self.is_busy = False
             return
         self._attempt_count += 1
-        self.settled_at = now + SETTLE_MS * MS
+        self.settled_at = now + ABANDONED_REQUEST_LIFETIME_MS * MS
         body = pack_request(
             "change_members", self._attempt_count, *self._request, False, "", False, timeout_ms=REQUEST_TIMEOUT_MS
         )
         self._transmit(self.number, self._rng.choice(self._endpoints), body)
-        self._schedule.after((REQUEST_TIMEOUT_MS + GRACE_MS) * MS, self._retry, self._attempt_count)
+        self._schedule.after((REQUEST_TIMEOUT_MS + RESPONSE_GRACE_MS) * MS, self._retry, self._attempt_count)
 
     def _retry(self, attempt):
         if self.is_busy and attempt == self._attempt_count:
@@ -85,7 +85,7 @@ class Operator:
         if reply[R_STATUS] != STATUS_OK:
             error = decode_error(reply)
             if isinstance(error, RETRYABLE_ERRORS):
-                self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
+                self._schedule.after(RETRY_DELAY_MS * MS, self._retry, self._attempt_count)
                 return
             self._complete(f"{action} rejected")
             return
@@ -95,7 +95,7 @@ class Operator:
             return
         # Pin the node that the leader chose, because the next leader might choose another.
         self._request = (action, node or str(response["node_id"] or ""))
-        self._schedule.after(RETRY_MS * MS, self._retry, self._attempt_count)
+        self._schedule.after(RETRY_DELAY_MS * MS, self._retry, self._attempt_count)
 
     def _complete(self, outcome):
         self.is_busy = False

@@ -1,27 +1,35 @@
 """Partial partitions, in which no node is completely isolated. Each shape defines which nodes can reach each other."""
 
 
-def ring_partition(ids):
+def ring_partition(node_ids):
     """Return the connected pairs of Jepsen's majorities ring, and the distances at which nodes are connected.
 
-    Each node reaches its nearest neighbours on both sides of the ring `ids` and, if necessary, the opposite node. Every
-    node thus reaches a majority, and no two nodes reach the same majority.
+    Each node reaches its nearest neighbours on both sides of the ring `node_ids` and, if necessary, the opposite node.
+    Every node thus reaches a majority, and no two nodes reach the same majority.
     """
-    count, half = len(ids), len(ids) // 2
-    distances = set(range(1, half // 2 + 1))
-    if half % 2:
+    node_count, half_count = len(node_ids), len(node_ids) // 2
+    distances = set(range(1, half_count // 2 + 1))
+    if half_count % 2:
         # With seven nodes there is no opposite node. Links are symmetric, so add one neighbour on each side.
-        distances.add(half if count % 2 == 0 else half // 2 + 1)
-    pairs = {
-        frozenset((ids[index], ids[(index + distance) % count])) for index in range(count) for distance in distances
+        distances.add(half_count if node_count % 2 == 0 else half_count // 2 + 1)
+    connected_pairs = {
+        frozenset((node_ids[index], node_ids[(index + distance) % node_count]))
+        for index in range(node_count)
+        for distance in distances
     }
-    return pairs, sorted(distances)
+    return connected_pairs, sorted(distances)
 
 
-def bridge_partition(ids):
-    """Return the connected pairs and the two sides of a partition that only the first node of `ids` bridges."""
-    bridge_node, *others = ids
-    half = len(others) // 2
-    sides = (others[:half], others[half:])
-    pairs = {frozenset((a, b)) for side in sides for a in [bridge_node, *side] for b in side if a != b}
-    return pairs, (sorted(sides[0]), sorted(sides[1]))
+def bridge_partition(node_ids):
+    """Return the connected pairs and the two sides of a partition that only the first node of `node_ids` bridges."""
+    bridge_node, *others = node_ids
+    half_count = len(others) // 2
+    sides = (others[:half_count], others[half_count:])
+    connected_pairs = {
+        frozenset((first_node, second_node))
+        for side in sides
+        for first_node in [bridge_node, *side]
+        for second_node in side
+        if first_node != second_node
+    }
+    return connected_pairs, (sorted(sides[0]), sorted(sides[1]))

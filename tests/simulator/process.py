@@ -21,7 +21,7 @@ from tests.simulator.schedule import MS, SECOND
 
 MAX_MESSAGES_PER_ITERATION = 1_000
 CALLBACK_EDGE = "step"
-IDLE_US = 50
+IDLE_ITERATION_DELAY_US = 50
 """The delay of a timer that is still due after an iteration without output."""
 
 
@@ -41,11 +41,11 @@ class MonotonicClock:
     def error_ms(self):
         return abs(self.read() - (self._schedule.now + self._offset_us) // MS)
 
-    def virtual_time_at(self, ms):
-        """The virtual time at which this clock will show `ms`, or now if it has passed."""
-        # Round up, so that the clock has reached `ms` at that time.
-        time = -((self._offset_us - ms * MS) * 1_000_000 // self._rate_ppm)
-        return max(time, self._schedule.now)
+    def virtual_time_at(self, clock_ms):
+        """The virtual time at which this clock will show `clock_ms`, or now if it has passed."""
+        # Round up, so that the clock has reached `clock_ms` at that time.
+        virtual_time_us = -((self._offset_us - clock_ms * MS) * 1_000_000 // self._rate_ppm)
+        return max(virtual_time_us, self._schedule.now)
 
 
 class Process:
@@ -56,19 +56,19 @@ class Process:
         self.handler = handler
         self.is_alive = True
         self._schedule = schedule
-        self._rank = schedule.new_rank()
+        self._schedule_rank = schedule.new_rank()
         self._rng = rng
         self._clock = clock
-        self._emit = emit
-        self._queue = deque()
+        self._send_outbox = emit
+        self._incoming_messages = deque()
         """(arrival time, edge, message) of each incoming message."""
         self._next_iteration_at = None
         self._paused = False
         self._started = False
-        self._busy = False
+        self._has_pending_output = False
         self.output_created_at = 0
         """The time of the last iteration. Its output is sent later, but reflects the state at this time."""
-        self.iteration_duration_us = self._default_duration_us
+        self.iteration_duration_us = self._default_iteration_duration_us
         """Returns the duration of an iteration with output. For the log-writer, that is the duration of its fsync."""
         self.finish_sync = lambda: None
         """Called at the end of an iteration, to complete the log-writer's fsync."""
@@ -104,11 +104,11 @@ class Process:
 
     def deliver(self, messages):
         if self.is_alive:
-            time = self._schedule.now + 10 + int(self._rng.random() * 40)
-            if self._queue:
-                time = max(time, self._queue[-1][0])
-            self._queue.extend([(time, *edge_and_message) for edge_and_message in messages])
-            self._request_iteration(time)
+            arrives_at = self._schedule.now + 10 + int(self._rng.random() * 40)
+            if self._incoming_messages:
+                arrives_at = max(arrives_at, self._incoming_messages[-1][0])
+            self._incoming_messages.extend([(arrives_at, *edge_and_message) for edge_and_message in messages])
+            self._request_iteration(arrives_at)
 
     def run_callback(self, callback):
         """Run `callback(now)` in one of the process's iterations, queued like a message."""
@@ -122,14 +122,14 @@ class Process:
         self._next_iteration_at = None
         self._request_iteration(self._schedule.now)
 
-    def _request_iteration(self, time):
-        if not self._started or self._paused or self._busy:
+    def _request_iteration(self, iteration_at):
+        if not self._started or self._paused or self._has_pending_output:
             if self._paused:
                 self.on_delayed_by_pause()
             return
-        if self._next_iteration_at is None or time < self._next_iteration_at:
-            self._next_iteration_at = time
-            self._schedule.at_with_rank(time, self._rank, self._run_iteration, time)
+        if self._next_iteration_at is None or iteration_at < self._next_iteration_at:
+            self._next_iteration_at = iteration_at
+            self._schedule.at_with_rank(iteration_at, self._schedule_rank, self._run_iteration, iteration_at)
 
     def _run_iteration(self, planned_at):
         if planned_at != self._next_iteration_at or not self.is_alive:
@@ -142,9 +142,9 @@ class Process:
             self._finish_iteration()
 
     def _drain_queue(self, now):
-        queue, time = self._queue, self._schedule.now
+        queue, virtual_now_us = self._incoming_messages, self._schedule.now
         for _ in range(min(MAX_MESSAGES_PER_ITERATION, len(queue))):
-            if queue[0][0] > time:
+            if queue[0][0] > virtual_now_us:
                 return
             _, edge, message = queue.popleft()
             if edge == CALLBACK_EDGE:
@@ -185,12 +185,12 @@ class Process:
         self.handler.outbox.clear()
         self.output_created_at = self._schedule.now
         if outbox or self.is_syncing():
-            self._busy = True
+            self._has_pending_output = True
             self._schedule.after(self.iteration_duration_us(self._schedule.now), self._flush_outbox, outbox)
         else:
-            self._schedule_next_iteration(IDLE_US)
+            self._schedule_next_iteration(IDLE_ITERATION_DELAY_US)
 
-    def _default_duration_us(self, _now):
+    def _default_iteration_duration_us(self, _now):
         return 20 + int(self._rng.random() * 60)
 
     def _flush_outbox(self, outbox):
@@ -201,19 +201,19 @@ class Process:
             self.on_delayed_by_pause()
             self._schedule.after(MS, self._flush_outbox, outbox)
             return
-        self._busy = False
+        self._has_pending_output = False
         self.finish_sync()
-        send_failures = self._emit(self.name, outbox)
+        send_failures = self._send_outbox(self.name, outbox)
         for edge, failure in send_failures:
             self.handler.receive(edge, failure, self._clock.read())
         if send_failures:
             self._request_iteration(self._schedule.now)
         self._schedule_next_iteration()
 
-    def _schedule_next_iteration(self, idle_us=0):
-        if self._queue:
-            self._request_iteration(max(self._queue[0][0], self._schedule.now))
-        timer = self.handler.next_timer()
-        if timer != NEVER:
-            time = self._clock.virtual_time_at(timer)
-            self._request_iteration(time if time > self._schedule.now else time + idle_us)
+    def _schedule_next_iteration(self, idle_delay_us=0):
+        if self._incoming_messages:
+            self._request_iteration(max(self._incoming_messages[0][0], self._schedule.now))
+        next_timer_ms = self.handler.next_timer()
+        if next_timer_ms != NEVER:
+            timer_due_at = self._clock.virtual_time_at(next_timer_ms)
+            self._request_iteration(timer_due_at if timer_due_at > self._schedule.now else timer_due_at + idle_delay_us)

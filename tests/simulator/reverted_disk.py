@@ -21,7 +21,7 @@ from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 from tests.simulator.application import Application
 from tests.simulator.checks.facts import Violation
-from tests.simulator.checks.split_history import WRITTEN_PREFIX, SplitHistoryChecks, key_set_state
+from tests.simulator.checks.split_history import WORKLOAD_KEY_PREFIX, SplitHistoryChecks, key_set_state
 from tests.simulator.client import Client
 from tests.simulator.environment import NodeEnvironment
 from tests.simulator.fleet import Fleet, make_member
@@ -34,7 +34,7 @@ CLUSTER_ID = 77
 CHECK_INTERVAL_US = 10 * MS
 REQUEST_TIMEOUT_MS = 300
 RECOVERY_TIMEOUT_US = 60 * SECOND
-CONFLICT = "history conflict"
+HISTORY_CONFLICT_REASON = "history conflict"
 EFFECTS = ("disks_reverted", "history_conflicts", "conflicts_after_a_purge", "serving_nodes_compared")
 """The effects that must occur at least once across many simulations."""
 
@@ -61,15 +61,15 @@ class RevertedDiskSimulation:
         self._seed = seed
         self._rng = self._make_rng("scenario")
         self.schedule, self.trace, self.effects = Schedule(), Trace(echo), Counter()
-        ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
-        self._config = choose_config(self._rng, len(ids))
+        node_ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
+        self._config = choose_config(self._rng, len(node_ids))
         self._founding = FoundingRecord(
-            CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, ids, ids)))), 1
+            CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, node_ids, node_ids)))), 1
         )
         self._network = Network(
             self.schedule,
             self._make_rng("network"),
-            ids,
+            node_ids,
             lambda receiver, frame: self._fleet.nodes[receiver].receive_from_peer(frame),
             lambda sender, receiver: self._fleet.nodes[sender].link_down(receiver),
         )
@@ -85,15 +85,15 @@ class RevertedDiskSimulation:
             keys=None,
             assign_new_id=self._assign_new_id,
         )
-        self._founder_count = len(ids)
-        self._fleet = Fleet(len(ids), 0, self._create_node)
+        self._founder_count = len(node_ids)
+        self._fleet = Fleet(len(node_ids), 0, self._create_node)
         self._checks = SplitHistoryChecks(self._fleet.nodes)
         self._clients = {}
         self._request_numbers = count()
         self._write_chance = 0.5
 
-    def _make_rng(self, name):
-        return random.Random(f"{self._seed}/reverted disk/{name}")
+    def _make_rng(self, stream_name):
+        return random.Random(f"{self._seed}/reverted disk/{stream_name}")
 
     def _create_node(self, member, predecessor):
         if member.node_id > self._founder_count:
@@ -116,24 +116,24 @@ class RevertedDiskSimulation:
             for other in self._fleet.active_nodes
             if other.role.role == "leader"
         )
-        node.stop_permanently(CONFLICT)
-        self._checks.check_stopped(node, CLUSTER_ID)
+        node.stop_permanently(HISTORY_CONFLICT_REASON)
+        self._checks.check_stopped_node(node, CLUSTER_ID)
 
     # ---------------------------------------------------------------- the scenario
 
     def run(self):
         """Raises Violation, or whatever the product raises."""
         rng = self._rng
-        reverted_node, *others = rng.sample(self._fleet.participants, self._founder_count)
+        reverted_node, *others = rng.sample(self._fleet.started_nodes, self._founder_count)
         first_side, second_side = others[::2], others[1::2]
-        self._start_nodes(self._fleet.participants)
+        self._start_nodes(self._fleet.started_nodes)
         self._wait_for("the cluster to start", self._is_converged)
         self._run_for(rng.randrange(SECOND))
 
         self._take_offline(second_side)
         reverted_node.crash()
         disk_image, boot_epoch = reverted_node.disk.copy_image(), reverted_node.boot_epoch
-        self._run_side([reverted_node, *first_side])
+        self._run_partition_side([reverted_node, *first_side])
 
         self._take_offline(first_side)
         reverted_node.crash()
@@ -144,15 +144,15 @@ class RevertedDiskSimulation:
         self._checks.on_disk_reverted(reverted_node.disk)
         self._network.heal()
         self._partition(first_side)
-        self._run_side([reverted_node, *second_side])
+        self._run_partition_side([reverted_node, *second_side])
 
         self._network.heal()
         self._network.degrade(rng.choice((0.0, 0.0, 0.2)), rng.choice((0.0, 0.1)), rng.choice((0.0, 0.1)), 0)
-        self._run_side(self._fleet.active_nodes)
+        self._run_partition_side(self._fleet.active_nodes)
         self._network.heal()
         self._run_for(3 * SECOND)
         self._replace_stopped_nodes()
-        self.effects["serving_nodes_compared"] += self._checks.comparisons
+        self.effects["serving_nodes_compared"] += self._checks.comparison_count
 
     def _start_nodes(self, nodes):
         for node in nodes:
@@ -167,17 +167,17 @@ class RevertedDiskSimulation:
             if fault_kind == "stop":
                 node.crash()
             elif fault_kind == "pause":
-                for name in PROCESSES:
-                    node.pause(name)
+                for process_name in PROCESSES:
+                    node.pause(process_name)
 
     def _partition(self, nodes):
         self._network.partition({node.node_id for node in nodes}, reset=False)
 
-    def _run_side(self, nodes):
+    def _run_partition_side(self, nodes):
         """Run the workload on these nodes for a while, with restarts. Each restart adds at least one term."""
         rng = self._rng
-        for restart in range(rng.choice((1, 1, 1, 2, 3))):
-            if restart:
+        for restart_number in range(rng.choice((1, 1, 1, 2, 3))):
+            if restart_number:
                 for node in rng.sample(nodes, rng.randint(1, len(nodes))):
                     node.crash()
             self._start_nodes(nodes)
@@ -186,18 +186,18 @@ class RevertedDiskSimulation:
 
     def _replace_stopped_nodes(self):
         """Replace the nodes that exited with a conflict. Quorum loss needs `node recover`, which is not simulated."""
-        hosts = list(self._fleet.by_endpoint.values())
-        stopped = [node for node in hosts if node.removal_reason == CONFLICT]
+        hosts = list(self._fleet.nodes_by_endpoint.values())
+        stopped_nodes = [node for node in hosts if node.removal_reason == HISTORY_CONFLICT_REASON]
         if sum(node.is_ready and node.role.is_member for node in hosts) <= len(hosts) // 2:
-            if not stopped:
+            if not stopped_nodes:
                 raise Violation("no progress after the faults, although no node has reported a conflict")
             return
-        self._start_nodes([self._fleet.add_empty_node_on(node) for node in stopped])
+        self._start_nodes([self._fleet.add_empty_node_on(node) for node in stopped_nodes])
         self._write_chance = 0.0
         self._wait_for("all nodes to serve the same state", self._is_converged)
 
     def _is_converged(self):
-        hosts = self._fleet.by_endpoint.values()
+        hosts = self._fleet.nodes_by_endpoint.values()
         return all(node.is_ready for node in hosts) and len({key_set_state(node.machine) for node in hosts}) == 1
 
     def _wait_for(self, description, is_met):
@@ -213,27 +213,27 @@ class RevertedDiskSimulation:
             if self._rng.random() < 0.3:
                 self._send_request()
             self.schedule.run_until(self.schedule.now + CHECK_INTERVAL_US)
-            self._checks.check()
+            self._checks.check_current_states()
 
     # ---------------------------------------------------------------- clients
 
     def _send_request(self):
         """Each request has its own session, because a session would wait for the revisions of the other history."""
-        number = next(self._request_numbers)
-        endpoint = self._rng.choice(list(self._fleet.by_endpoint))
+        client_number = next(self._request_numbers)
+        endpoint = self._rng.choice(list(self._fleet.nodes_by_endpoint))
         client = Client(
-            number, (endpoint,), self.schedule, Application(self._rng), self._transmit, lambda _operation: None
+            client_number, (endpoint,), self.schedule, Application(self._rng), self._transmit, lambda _operation: None
         )
         self._clients[client.envelope] = client
         if self._rng.random() < self._write_chance:
-            client.invoke("put", (f"{WRITTEN_PREFIX}{number}", b""), None, REQUEST_TIMEOUT_MS)
+            client.invoke("put", (f"{WORKLOAD_KEY_PREFIX}{client_number}", b""), None, REQUEST_TIMEOUT_MS)
         else:
-            client.invoke("get", (WRITTEN_PREFIX,), LINEARIZABLE, REQUEST_TIMEOUT_MS)
+            client.invoke("get", (WORKLOAD_KEY_PREFIX,), LINEARIZABLE, REQUEST_TIMEOUT_MS)
 
-    def _transmit(self, number, endpoint, body):
-        node = self._fleet.by_endpoint[endpoint]
+    def _transmit(self, client_number, endpoint, body):
+        node = self._fleet.nodes_by_endpoint[endpoint]
         if node.is_serving:
-            self.schedule.after(200, node.receive_from_client, (b"client-%d" % number, b""), body)
+            self.schedule.after(200, node.receive_from_client, (b"client-%d" % client_number, b""), body)
         return node.is_serving
 
     def _deliver_response(self, node_id, envelope, body, sent_at):

@@ -13,33 +13,33 @@ from collections import Counter, deque
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from tests.simulator.history import OK
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.settings import KEY_OWNER_COUNT, REVOKING_ADMIN
+from tests.simulator.settings import KEY_OWNER_COUNT, REVOKING_ADMIN_NUMBER
 from tests.simulator.snapshot_faults import NO_TARGET
 
 NODE_KEYS = NodeKeys((ClusterKey(bytes(32), b"a" * 32),), b"n" * 32)
-(ADMIN,) = NODE_KEYS.admin_keys
+(ADMIN_PUBLIC_KEY,) = NODE_KEYS.admin_keys
 REVOKED_USER = "held"
 REVOCATION_PREFIX = "/held/"
 """Each key owner writes one key under this prefix, named after its client number."""
 MEAN_PAUSE_US = 60 * MS
-RETRY_US = 100 * MS
-RESTORE_MAX_US = 2 * SECOND
+ADMIN_RETRY_DELAY_US = 100 * MS
+ACCESS_RESTORE_MAX_DELAY_US = 2 * SECOND
 """The maximum delay until the admin restores what it revoked."""
-DENIED_EFFECT = "writes_denied"
+WRITES_DENIED_EFFECT = "writes_denied"
 
 
 def public_key_for(envelope):
     """The public key of this connection."""
-    return _PUBLIC_KEYS.get(envelope[0], ADMIN)
+    return _PUBLIC_KEYS.get(envelope[0], ADMIN_PUBLIC_KEY)
 
 
-def _owner_public_key(number):
-    return f"holder-{number}-".ljust(40, "x")
+def _owner_public_key(client_number):
+    return f"holder-{client_number}-".ljust(40, "x")
 
 
 _PUBLIC_KEYS = {
     b"client-%d" % number: _owner_public_key(number)
-    for number in range(REVOKING_ADMIN + 1, REVOKING_ADMIN + KEY_OWNER_COUNT + 1)
+    for number in range(REVOKING_ADMIN_NUMBER + 1, REVOKING_ADMIN_NUMBER + KEY_OWNER_COUNT + 1)
 }
 
 
@@ -86,7 +86,7 @@ class RevocationWorkload:
                 ("user_set", REVOKED_USER, (), (REVOCATION_PREFIX,)),
             )
         self._queue_admin_requests(revoke_request)
-        self._schedule.after(rng.randrange(RESTORE_MAX_US), self._queue_admin_requests, restore_request)
+        self._schedule.after(rng.randrange(ACCESS_RESTORE_MAX_DELAY_US), self._queue_admin_requests, restore_request)
         return " ".join(map(str, revoke_request))
 
     # ---------------------------------------------------------------- requests
@@ -113,10 +113,10 @@ class RevocationWorkload:
             # A retried `user_key_add` fails with InvalidArgument if the first attempt succeeded, so it is complete too.
             if self._admin_requests and (operation.outcome == OK or operation.error.startswith("InvalidArgument")):
                 self._admin_requests.popleft()
-            self._schedule.after(RETRY_US, self._send_admin_request)
+            self._schedule.after(ADMIN_RETRY_DELAY_US, self._send_admin_request)
             return
         self.counts["key_owner_writes"] += operation.outcome == OK
-        self.counts[DENIED_EFFECT] += operation.error.startswith(("PermissionDenied", "Unauthenticated"))
+        self.counts[WRITES_DENIED_EFFECT] += operation.error.startswith(("PermissionDenied", "Unauthenticated"))
         self._schedule.after(round(self._rng.expovariate(1 / MEAN_PAUSE_US)), self._write, client)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from tests.simulator.faults import FAIL_SNAPSHOT_READ, InjectedFault, fault_kinds_for
 from tests.simulator.history import OK, REJECTED, UNCERTAIN
 from tests.simulator.livelock import Livelock, cpu_time_limit
-from tests.simulator.member_changes import CHANGE_KINDS, EFFECT_PREFIX
+from tests.simulator.member_changes import CHANGE_KINDS, MEMBER_EFFECT_PREFIX
 from tests.simulator.memory_files import COMMIT, READ, WRITE
 from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
 from tests.simulator.reverted_disk import RevertedDiskSimulation
@@ -23,8 +23,8 @@ from tests.simulator.simulation import Simulation
 from tests.simulator.snapshot_faults import RECEIVER_STEPS
 from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
-SIGNATURE_CHARS = 80
-REVERT_PERIOD = 3
+FAILURE_SIGNATURE_MAX_CHARS = 80
+REVERTED_DISK_SEED_INTERVAL = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
 CPU_LIMIT_S = 60.0
 """CPU time after which a simulation is considered hung. Each virtual second adds one second."""
@@ -41,7 +41,7 @@ class Report(NamedTuple):
     nodes: int
     virtual_s: float
     operations: int
-    succeeded: int
+    succeeded_operations: int
     elections: int
     faults: int
     effects: Counter[str]
@@ -75,12 +75,12 @@ def replay_command(options):
 
 def run_seed(options, echo=None):
     simulation = Simulation(options, echo)
-    faults = simulation.nemesis.injected
+    faults = simulation.nemesis.injected_faults
     try:
         with cpu_time_limit(CPU_LIMIT_S + options.seconds):
             simulation.run()
             report = _build_report(simulation)
-            _check_activity(report, simulation)
+            _check_run_had_leader_and_faults(report, simulation)
             if _has_reverted_disk(options):
                 simulation, faults = RevertedDiskSimulation(options.seed, echo), ()
                 simulation.run()
@@ -96,11 +96,11 @@ def run_seed(options, echo=None):
 
 def _has_reverted_disk(options):
     """Whether the seed also runs `reverted_disk.py`, which chooses its own cluster size, duration and faults."""
-    return options == Options(options.seed) and options.seed % REVERT_PERIOD == 0
+    return options == Options(options.seed) and options.seed % REVERTED_DISK_SEED_INTERVAL == 0
 
 
 def _failure_signature(error):
-    message = re.sub(r"\d+", "N", str(error).partition(":")[0])[:SIGNATURE_CHARS]
+    message = re.sub(r"\d+", "N", str(error).partition(":")[0])[:FAILURE_SIGNATURE_MAX_CHARS]
     if isinstance(error, Livelock):
         return f"{type(error).__name__}: {message}"
     frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -129,17 +129,17 @@ def _build_report(simulation):
         injected_failures = node.disk.directory.injected_failures
         effects["snapshot_writes_failed"] += injected_failures[WRITE] + injected_failures[COMMIT]
         effects["snapshot_reads_failed"] += injected_failures[READ]
-    effects["slow_syncs"] = sum(node.disk.slow_syncs for node in simulation.nodes.values())
+    effects["slow_syncs"] = sum(node.disk.slow_sync_count for node in simulation.nodes.values())
     effects["ttl_keys_read_expired"] = simulation.checks.ttl.expired_read_count
     effects["ttl_keys_read_alive"] = simulation.checks.ttl.live_read_count
     effects["ttl_keys_expired"] = simulation.expired_ttl_keys
-    effects["ttl_keys_read_cleared"] = simulation.checks.ttl.cleared_read_count
+    effects["ttl_keys_read_cleared"] = simulation.checks.ttl.cleared_ttl_read_count
     effects["stopped_receiving"] = sum(effects[f"stopped at {step}"] for step in RECEIVER_STEPS)
     effects["snapshots_sent_needlessly"] = simulation.checks.snapshots.needless_transfer_count
     effects["digests_reported"] = simulation.checks.digests.report_count
-    effects["digests_compared"] = simulation.checks.digests.compared_count
-    effects["watch_frames_split"] = simulation.checks.frames.split_frame_count
-    effects["watches_ahead_of_node"] = simulation.checks.frames.early_mark_count
+    effects["digests_compared"] = simulation.checks.digests.compared_digest_count
+    effects["watch_frames_split"] = simulation.checks.watch_frames.split_frame_count
+    effects["watches_ahead_of_node"] = simulation.checks.watch_frames.stale_progress_mark_count
     effects["concurrent_session_writes"] = simulation.concurrent_write_count
     effects["straggler_writes"] = simulation.concurrent_workload.straggler_count
     effects["session_reads"] = simulation.checks.sessions.read_count
@@ -159,36 +159,38 @@ def _build_report(simulation):
     effects["reads_compacted"] = sum(operation.error.startswith("Compacted") for operation in operations)
     effects["overloaded"] = sum(client.overloaded_count for client in simulation.clients)
     effects["swapped"] = sum(op.kind == "compare_and_swap" and op.outcome == OK and op.result[0] for op in operations)
-    successful = [operation for operation in operations if operation.outcome == OK]
-    effects["prefixes_deleted"] = sum(op.kind == "delete_prefix" and op.result[0] > 1 for op in successful)
+    successful_operations = [operation for operation in operations if operation.outcome == OK]
+    effects["prefixes_deleted"] = sum(op.kind == "delete_prefix" and op.result[0] > 1 for op in successful_operations)
     effects["past_reads"] = sum(
-        op.requested_revision is not None and op.args[2:3] in ((), (None,)) for op in successful
+        op.requested_revision is not None and op.args[2:3] in ((), (None,)) for op in successful_operations
     )
     effects["ttl_keys_swapped"] = sum(
-        op.kind == "compare_and_swap" and op.key.startswith("/ttl/") and op.result[0] for op in successful
+        op.kind == "compare_and_swap" and op.key.startswith("/ttl/") and op.result[0] for op in successful_operations
     )
-    effects["pages_after_the_first"] = sum(op.kind == "range" and op.args[2] is not None for op in successful)
+    effects["pages_after_the_first"] = sum(
+        op.kind == "range" and op.args[2] is not None for op in successful_operations
+    )
     return Report(
         simulation.options.seed,
         simulation.settings.nodes,
         simulation.schedule.now / 1e6,
         len(operations),
         sum(operation.outcome == OK for operation in operations),
-        simulation.checks.completeness.elections,
+        simulation.checks.leader_completeness.elections,
         simulation.nemesis.effective_fault_count,
         effects,
         simulation.trace.digest(),
     )
 
 
-def _check_activity(report, simulation):
+def _check_run_had_leader_and_faults(report, simulation):
     if not report.elections:
         raise InsufficientCoverage("no leader was elected")
     if simulation.options.faults is not None:
         return
     if not report.faults:
         raise InsufficientCoverage("no fault was injected")
-    if report.faults >= MIN_FAULTS_FOR_EFFECT and not any(report.effects[name] for name in FAULT_EFFECTS):
+    if report.faults >= MIN_FAULTS_TO_REQUIRE_EFFECT and not any(report.effects[effect] for effect in FAULT_EFFECTS):
         raise InsufficientCoverage("no fault had an effect")
 
 
@@ -203,9 +205,9 @@ FAULT_EFFECTS = (
     "writes_failed_disk_full", "snapshot_writes_failed", "snapshot_reads_failed", "writes_denied",
 )  # fmt: skip
 """The consequences of faults, counted where they occur, so that a fault that silently does nothing is detected."""
-MIN_FAULTS_FOR_EFFECT = 8
+MIN_FAULTS_TO_REQUIRE_EFFECT = 8
 """With fewer faults, all of them may be without effect by chance."""
-COMPLETED_CHANGES = ("remove done", "promote done", "demote done", "transfer done")
+COMPLETED_MEMBER_CHANGES = ("remove done", "promote done", "demote done", "transfer done")
 REQUIRED_EFFECTS = (
     *FAULT_EFFECTS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn",
     "low_space", "clocks_drifted", "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition",
@@ -226,11 +228,11 @@ REQUIRED_EFFECTS = (
     "leases_denied", "guarded_reads", "guarded_events", "watches_denied", "strict_compactions", "mirrors_suspended",
     "mirrors_complete", "mirror_waits", "store_locks_acquired", "store_locks_lost", "store_writes_fenced_off",
     "lock_holders_paused", "large_deletes", "change_members",
-    *(EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, *COMPLETED_CHANGES})),
+    *(MEMBER_EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, *COMPLETED_MEMBER_CHANGES})),
 )  # fmt: skip
 """The effects that must occur at least once across many simulations."""
 RARE_EFFECTS = (*(f"stopped at {step}" for step in SNAPSHOT_STEPS), "installs_interrupted", "transfers_resumed")
-REVERTS_MIN = 100
+REVERT_EFFECTS_MIN_RUNS = 100
 """From this many reverted disks on, all of their effects must have occurred."""
 RARE_EFFECTS_MIN_RUNS = 2_000
 """From this many simulations on, `RARE_EFFECTS` are required too."""
@@ -250,14 +252,14 @@ THREE_NODE_EFFECTS = {
 """The required effects that need at least three nodes, because two nodes cannot commit while one of them lags."""
 
 
-def min_nodes_for(name):
+def min_nodes_for(effect):
     """Return the smallest cluster size in which this effect can occur."""
-    if name in TWO_NODE_EFFECTS:
+    if effect in TWO_NODE_EFFECTS:
         return 2
-    if name in THREE_NODE_EFFECTS:
+    if effect in THREE_NODE_EFFECTS:
         return 3
     sizes = range(1, NODES_MAX + 1)
-    possible_sizes = [size for size in sizes if name in fault_kinds_for(size)]
+    possible_sizes = [size for size in sizes if effect in fault_kinds_for(size)]
     return min(possible_sizes, default=1)
 
 
@@ -270,11 +272,13 @@ def check_coverage(reports):
         effects += report.effects
         leader_changes += report.elections > 1
         max_nodes = max(max_nodes, report.nodes)
-    required = REQUIRED_EFFECTS + (RARE_EFFECTS if len(reports) >= RARE_EFFECTS_MIN_RUNS else ())
-    missing = [name for name in required if not effects[name] and max_nodes >= min_nodes_for(name)]
-    if effects["disks_reverted"] >= REVERTS_MIN:
-        missing += [name for name in REVERT_EFFECTS if not effects[name]]
-    if missing:
-        raise InsufficientCoverage(f"not covered by any seed: {', '.join(missing)}")
+    required_effects = REQUIRED_EFFECTS + (RARE_EFFECTS if len(reports) >= RARE_EFFECTS_MIN_RUNS else ())
+    missing_effects = [
+        effect for effect in required_effects if not effects[effect] and max_nodes >= min_nodes_for(effect)
+    ]
+    if effects["disks_reverted"] >= REVERT_EFFECTS_MIN_RUNS:
+        missing_effects += [effect for effect in REVERT_EFFECTS if not effects[effect]]
+    if missing_effects:
+        raise InsufficientCoverage(f"not covered by any seed: {', '.join(missing_effects)}")
     if not leader_changes:
         raise InsufficientCoverage("no seed had a leader change")

@@ -4,8 +4,8 @@ Time is an integer number of microseconds and jumps from event to event, so idle
 run in the order in which they were scheduled. Events are never cancelled; an obsolete event must detect that it is
 stale.
 
-More than `EVENTS_MAX` events within one virtual second are reported as a livelock. No normal run comes close to that
-limit.
+More than `EVENTS_PER_SECOND_MAX` events within one virtual second are reported as a livelock. No normal run comes
+close to that limit.
 """
 
 from heapq import heappop, heappush
@@ -15,7 +15,7 @@ from tests.simulator.livelock import Livelock
 MS = 1_000
 SECOND = 1_000_000
 """All virtual time is in microseconds."""
-EVENTS_MAX = 300_000
+EVENTS_PER_SECOND_MAX = 300_000
 """The limit on events per virtual second, about thirty times the count of the busiest normal simulation."""
 
 
@@ -29,7 +29,7 @@ class Schedule:
         self._events = []
         self._sequence = self._last_rank = 0
         self._budget_resets_at = 0
-        self._event_budget = EVENTS_MAX
+        self._event_budget = EVENTS_PER_SECOND_MAX
 
     def at(self, time, event, *arguments):
         """Schedule `event(*arguments)` for `time`, which must not be in the past."""
@@ -46,19 +46,21 @@ class Schedule:
         self._last_rank += 1
         return self._last_rank
 
-    def after(self, delay, event, *arguments):
-        self.at(self.now + delay, event, *arguments)
+    def after(self, delay_us, event, *arguments):
+        self.at(self.now + delay_us, event, *arguments)
 
-    def run_until(self, end):
-        """Run all events up to the time `end`, and advance the clock to it."""
+    def run_until(self, end_at):
+        """Run all events up to the time `end_at`, and advance the clock to it."""
         events = self._events
-        while events and events[0][0] <= end:
+        while events and events[0][0] <= end_at:
             self.now, _, _, event, arguments = heappop(events)
             if self.now >= self._budget_resets_at:
-                self._budget_resets_at, self._event_budget = self.now + SECOND, EVENTS_MAX
+                self._budget_resets_at, self._event_budget = self.now + SECOND, EVENTS_PER_SECOND_MAX
             self._event_budget -= 1
             if self._event_budget < 0:
-                name = getattr(event, "__qualname__", "an event")
-                raise Livelock(f"events repeat endlessly, such as {name}: over {EVENTS_MAX} in a virtual second")
+                event_name = getattr(event, "__qualname__", "an event")
+                raise Livelock(
+                    f"events repeat endlessly, such as {event_name}: over {EVENTS_PER_SECOND_MAX} in a virtual second"
+                )
             event(*arguments)
-        self.now = end
+        self.now = end_at

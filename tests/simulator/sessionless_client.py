@@ -18,7 +18,7 @@ from danube_raft.wire.client import (
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
 
-GRACE_MS = 200
+RESPONSE_GRACE_MS = 200
 """How long the client waits for a response after the request's deadline."""
 
 
@@ -51,7 +51,7 @@ class SessionlessClient:
         body = pack_request("put", request_id, key, value, timeout_ms=timeout_ms)
         endpoint = self._endpoints[request_id % len(self._endpoints)]
         if self._transmit(self.number, endpoint, body):
-            self._schedule.after((timeout_ms + GRACE_MS) * MS, self._time_out, request_id)
+            self._schedule.after((timeout_ms + RESPONSE_GRACE_MS) * MS, self._time_out, request_id)
         else:
             # Nothing was sent. Complete the operation later, so that virtual time advances before the next one.
             self._schedule.after(10 * MS, self._complete, request_id, REJECTED)

@@ -20,18 +20,18 @@ WATCHERS_MAX = 4
 SNAPSHOTS_CHANCE = 1 / 3
 MEMBER_CHANGES_CHANCE = 1 / 3
 DIGESTS_CHANCE = 1 / 4
-SESSIONLESS_CLIENT = 1_000
+SESSIONLESS_CLIENT_NUMBER = 1_000
 """The number of the client without a session. The constants below assign a range of numbers to each workload."""
-FIRST_WATCHER = 2_000
+FIRST_WATCHER_NUMBER = 2_000
 """The number of the first watcher."""
-FIRST_LIVENESS_CLIENT = 3_000
+FIRST_LIVENESS_CLIENT_NUMBER = 3_000
 """The number of the first client that writes after the faults have ended."""
-FIRST_OPERATOR = 9_000
+FIRST_OPERATOR_NUMBER = 9_000
 """The number of the first operator that requests a membership change."""
-REVOKING_ADMIN = 8_000
+REVOKING_ADMIN_NUMBER = 8_000
 """The number of the admin that revokes access keys. The key owners have the following numbers."""
 KEY_OWNER_COUNT = 3
-FIRST_BROKER = 7_000
+FIRST_BROKER_NUMBER = 7_000
 """Number of the first broker."""
 BROKER_COUNT = 3
 BROKERS_CHANCE = 1 / 4
@@ -42,14 +42,14 @@ DELETE_MAX_KEYS = 4
 ACCESS_KEYS_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
 """The number of clients that use the admin's access key, and therefore share its quota of waiting commands."""
-FIRST_FEATURE_CLIENT = 6_000
+FIRST_FEATURE_CLIENT_NUMBER = 6_000
 """The number of the first client that uses level 2 features."""
 FEATURE_CLIENT_COUNT = 2
 UPGRADE_CHANCE = 1 / 4
 UPGRADE_DIGEST_INTERVALS_MS = (200, 1_000, 4_000)
 """Short digest intervals, because the feature level rises only after a digest."""
 LOGINS_CHANCE = 1 / 3
-FIRST_CONCURRENT_TASK = 10_000
+FIRST_CONCURRENT_TASK_NUMBER = 10_000
 """The number of the first task of the concurrent workload."""
 CONCURRENT_TASKS_CHANCE = 1 / 10
 
@@ -99,13 +99,22 @@ class Settings(NamedTuple):
     @property
     def client_numbers(self):
         """The clients that a partition can affect. The concurrent tasks share connections, and count as one client."""
-        concurrent_tasks = (FIRST_CONCURRENT_TASK,) if self.concurrent_tasks else ()
-        brokers = range(FIRST_BROKER, FIRST_BROKER + self.brokers)
+        concurrent_tasks = (FIRST_CONCURRENT_TASK_NUMBER,) if self.concurrent_tasks else ()
+        brokers = range(FIRST_BROKER_NUMBER, FIRST_BROKER_NUMBER + self.brokers)
         feature_clients = (
-            range(FIRST_FEATURE_CLIENT, FIRST_FEATURE_CLIENT + FEATURE_CLIENT_COUNT) if self.rolling_upgrade else ()
+            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT)
+            if self.rolling_upgrade
+            else ()
         )
-        watchers = range(FIRST_WATCHER, FIRST_WATCHER + self.watchers)
-        return (*range(self.clients), SESSIONLESS_CLIENT, *watchers, *brokers, *feature_clients, *concurrent_tasks)
+        watchers = range(FIRST_WATCHER_NUMBER, FIRST_WATCHER_NUMBER + self.watchers)
+        return (
+            *range(self.clients),
+            SESSIONLESS_CLIENT_NUMBER,
+            *watchers,
+            *brokers,
+            *feature_clients,
+            *concurrent_tasks,
+        )
 
 
 def choose_settings(options):
@@ -163,8 +172,10 @@ def choose_settings(options):
     settings = _with_logins(options.seed, _with_rolling_upgrade(options.seed, settings))
     if random.Random(f"{options.seed}/keys").random() >= ACCESS_KEYS_CHANCE:
         return settings
-    max_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * OWNER_SHARE_DIVISOR)
-    return settings._replace(access_keys=True, config=replace(settings.config, waiting_max_commands=max_commands))
+    max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * OWNER_SHARE_DIVISOR)
+    return settings._replace(
+        access_keys=True, config=replace(settings.config, waiting_max_commands=max_waiting_commands)
+    )
 
 
 def _with_rolling_upgrade(seed, settings):
@@ -173,9 +184,9 @@ def _with_rolling_upgrade(seed, settings):
     if rng.random() >= UPGRADE_CHANCE:
         return settings
     # Some clients keep writing while the mirrors finish. With a queue of three messages, a mirror would never catch up.
-    queue_limit = Config().client_queue_max_messages
+    client_queue_limit = Config().client_queue_max_messages
     config = replace(
-        settings.config, digest_ms=rng.choice(UPGRADE_DIGEST_INTERVALS_MS), client_queue_max_messages=queue_limit
+        settings.config, digest_ms=rng.choice(UPGRADE_DIGEST_INTERVALS_MS), client_queue_max_messages=client_queue_limit
     )
     return settings._replace(rolling_upgrade=True, old_feature_level=rng.choice((1, 2, 3)), config=config)
 

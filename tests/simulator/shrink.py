@@ -10,38 +10,39 @@ import time
 from tests.simulator.livelock import EventTimeout
 from tests.simulator.run import Failure, run_seed
 
-BUDGET_S = 60.0
+SHRINK_TIME_LIMIT_S = 60.0
 """The time limit for shrinking."""
 
 
 def shrink(failure, run=run_seed, clock=time.monotonic):
-    """Return a failure with the same signature and the fewest faults that are found within `BUDGET_S`."""
-    deadline = clock() + BUDGET_S
+    """Return a failure with the same signature and the fewest faults that are found within `SHRINK_TIME_LIMIT_S`."""
+    deadline = clock() + SHRINK_TIME_LIMIT_S
     # Faults that had not started at the time of the failure did not contribute to it.
-    numbers = [injected.fault.number for injected in failure.faults]
-    smallest, partition_count = failure, 1
-    while partition_count <= len(numbers) or (partition_count == 1 and smallest is failure):
-        chunk_size = max(1, len(numbers) // partition_count)
-        for start in range(0, max(len(numbers), 1), chunk_size):
-            remaining = numbers[:start] + numbers[start + chunk_size :]
+    fault_numbers = [injected_fault.fault.number for injected_fault in failure.faults]
+    smallest_failure, chunk_count = failure, 1
+    while chunk_count <= len(fault_numbers) or (chunk_count == 1 and smallest_failure is failure):
+        chunk_size = max(1, len(fault_numbers) // chunk_count)
+        for chunk_start in range(0, max(len(fault_numbers), 1), chunk_size):
+            remaining_fault_numbers = fault_numbers[:chunk_start] + fault_numbers[chunk_start + chunk_size :]
             if clock() >= deadline:
-                return smallest
-            result = run(failure.options._replace(faults=tuple(remaining)))
+                return smallest_failure
+            result = run(failure.options._replace(faults=tuple(remaining_fault_numbers)))
             if isinstance(result, Failure) and result.signature == failure.signature:
-                smallest, numbers, partition_count = result, remaining, max(2, partition_count - 1)
+                smallest_failure, fault_numbers, chunk_count = result, remaining_fault_numbers, max(2, chunk_count - 1)
                 break
         else:
             if chunk_size == 1:
                 break
-            partition_count = min(2 * partition_count, len(numbers))
-    return smallest
+            chunk_count = min(2 * chunk_count, len(fault_numbers))
+    return smallest_failure
 
 
 def format_failure(failure):
     """The full report of a failure, which is shrunk first unless it hung or its faults were chosen by hand."""
     should_skip_shrinking = failure.options.faults is not None or isinstance(failure.error, EventTimeout)
-    shrunk = failure if should_skip_shrinking else shrink(failure)
+    shrunk_failure = failure if should_skip_shrinking else shrink(failure)
     return (
         f"seed {failure.options.seed} FAILED: {failure.signature}\n{type(failure.error).__name__}: {failure.error}\n"
-        f"shrunk from {len(failure.faults)} to {len(shrunk.faults)} faults, which fail with: {shrunk.error}\n{shrunk}"
+        f"shrunk from {len(failure.faults)} to {len(shrunk_failure.faults)} faults, which fail with: "
+        f"{shrunk_failure.error}\n{shrunk_failure}"
     )

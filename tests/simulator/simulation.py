@@ -2,8 +2,8 @@
 enabled.
 
 A run has a fault phase, followed by a liveness phase without faults. In the second phase, a leader must be elected
-within `LEADER_TIMEOUTS` election timeouts, clients must make progress, every node must serve, all replicas must match
-the committed log, and every lease must expire soon after its deadline. The checks of the whole history run last.
+within `MAX_ELECTION_TIMEOUTS` election timeouts, clients must make progress, every node must serve, all replicas must
+match the committed log, and every lease must expire soon after its deadline. The checks of the whole history run last.
 Nothing here reads the host's clock or random source.
 
 The seed enables these variations:
@@ -45,7 +45,7 @@ from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configura
 from tests.simulator.application import Applications
 from tests.simulator.async_store_workload import AsyncStoreWorkload
 from tests.simulator.broker_workload import BrokerWorkload
-from tests.simulator.checks.archive import Archive
+from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import OperationCompleted, Violation
@@ -72,10 +72,10 @@ from tests.simulator.connections import Connections
 from tests.simulator.digest import state_digest
 from tests.simulator.environment import NodeEnvironment
 from tests.simulator.feature_level_workload import FeatureLevelWorkload
-from tests.simulator.fleet import SPARE_HOSTS, Fleet, make_member
+from tests.simulator.fleet import SPARE_HOST_COUNT, Fleet, make_member
 from tests.simulator.history import OK
 from tests.simulator.login_workload import LoginWorkload
-from tests.simulator.member_changes import EFFECT_PREFIX, MemberChanges
+from tests.simulator.member_changes import MEMBER_EFFECT_PREFIX, MemberChanges
 from tests.simulator.nemesis import Nemesis
 from tests.simulator.network import Network
 from tests.simulator.node import Node
@@ -87,15 +87,15 @@ from tests.simulator.schedule import MS, SECOND, Schedule
 from tests.simulator.sessionless_client import SessionlessClient
 from tests.simulator.settings import (
     FEATURE_CLIENT_COUNT,
-    FIRST_BROKER,
-    FIRST_CONCURRENT_TASK,
-    FIRST_FEATURE_CLIENT,
-    FIRST_LIVENESS_CLIENT,
-    FIRST_OPERATOR,
-    FIRST_WATCHER,
+    FIRST_BROKER_NUMBER,
+    FIRST_CONCURRENT_TASK_NUMBER,
+    FIRST_FEATURE_CLIENT_NUMBER,
+    FIRST_LIVENESS_CLIENT_NUMBER,
+    FIRST_OPERATOR_NUMBER,
+    FIRST_WATCHER_NUMBER,
     KEY_OWNER_COUNT,
-    REVOKING_ADMIN,
-    SESSIONLESS_CLIENT,
+    REVOKING_ADMIN_NUMBER,
+    SESSIONLESS_CLIENT_NUMBER,
     choose_settings,
 )
 from tests.simulator.trace import Trace
@@ -104,16 +104,16 @@ from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_profile
 from tests.simulator.workload import TTL_MAX_MS, Workload
 
 CLUSTER_ID = 77
-LEADER_TIMEOUTS = 5
+MAX_ELECTION_TIMEOUTS = 5
 WATCH_TIMEOUT_MS = 60_000
 """The time for a watch to detect a dead node, reconnect and catch up, even if a short queue keeps closing it."""
-FIRST_FAULT_MS = 100
+FIRST_FAULT_MIN_DELAY_MS = 100
 """The minimum delay between the first node's start and the first fault, so that the fault has a target."""
-OPERATIONS_MIN = 10
+SUCCESSFUL_OPERATIONS_MIN = 10
 """The minimum number of successful operations in a simulation, including its liveness phase."""
 OPERATIONS_TIMEOUT_MS = 15_000
-"""The time for `OPERATIONS_MIN` operations at the lowest rate, while clients may still wait for removed nodes."""
-TASK_LATENCY_US = 300
+"""The time for `SUCCESSFUL_OPERATIONS_MIN` at the lowest rate, while clients may still wait for removed nodes."""
+CONCURRENT_TASK_LATENCY_US = 300
 STRAGGLER_CHANCE = 1 / 1_000
 STRAGGLER_DELAY_US = 1_500 * MS
 """The latency of a straggler, which exceeds the timeout of its first attempt."""
@@ -121,12 +121,12 @@ WRITE_TIMEOUT_MS = 2_000
 """The time for one attempt that times out on a dead node, and one retry."""
 CATCH_UP_TIMEOUT_MS = 60_000
 """The time to transfer the largest simulated state in the smallest chunks over the slowest links."""
-MESSAGE_ALLOWANCE_MS = 1_000
+MESSAGE_DELAY_ALLOWANCE_MS = 1_000
 """The time that messages, fsyncs and iterations add to the timeouts of an election and a commit."""
-PROBE_TTL_MS = 2_500
+LEASE_PROBE_TTL_MS = 2_500
 LEASE_PROBE_ATTEMPTS = 3
 """The number of attempts to observe a lease expiry without a leader change."""
-LOCAL_MESSAGE_MS = 20
+LOCAL_MESSAGE_MAX_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
@@ -137,7 +137,7 @@ It also covers the cluster's first minute, in which digests are too frequent for
 """
 ASYNC_STORES_TIMEOUT_MS = 60_000
 """The time for an application to wait in a lock's queue, possibly behind lost holders, and then for its mirror."""
-NEW_ID_RESTART_MS = 50
+NEW_ID_RESTART_DELAY_MS = 50
 POLL_INTERVAL_MS = 10
 """The interval at which a liveness condition is polled."""
 
@@ -150,14 +150,14 @@ class Simulation:
         self.settings = settings = choose_settings(options)
         self.schedule = Schedule()
         self.trace = Trace(echo)
-        ids = tuple(range(1, settings.nodes + 1))
+        node_ids = tuple(range(1, settings.nodes + 1))
         config = settings.config
         timings = Timings(lambda: self.schedule.now, config.election_max_ms, config.heartbeat_ms)
         self.checks = OnlineChecks(
-            ids, settings.drift_ppm, timings, lambda node_id: self.nodes[node_id].disk.readable_snapshots()
+            node_ids, settings.drift_ppm, timings, lambda node_id: self.nodes[node_id].disk.readable_snapshots()
         )
         self.network = Network(
-            self.schedule, self._make_rng("network"), ids, self._deliver_to_node, self._on_link_closed
+            self.schedule, self._make_rng("network"), node_ids, self._deliver_to_node, self._on_link_closed
         )
         self._env = NodeEnvironment(
             self.schedule,
@@ -171,18 +171,20 @@ class Simulation:
             NODE_KEYS if settings.access_keys else None,
             self._assign_new_id if settings.member_changes else None,
         )
-        members = tuple(make_member(node_id, node_id) for node_id in ids)
-        self._founding = FoundingRecord(CLUSTER_ID, ids[0], pack_configuration(Configuration(members)), 1)
-        spare_hosts = SPARE_HOSTS if settings.member_changes else 0
+        members = tuple(make_member(node_id, node_id) for node_id in node_ids)
+        self._founding = FoundingRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
+        spare_host_count = SPARE_HOST_COUNT if settings.member_changes else 0
         self._config = config
         if settings.member_changes:
-            seed_nodes = tuple(make_member(host, host).raft_addr for host in range(1, len(ids) + spare_hosts + 1))
+            seed_nodes = tuple(
+                make_member(host, host).raft_addr for host in range(1, len(node_ids) + spare_host_count + 1)
+            )
             self._config = replace(config, seed_nodes=seed_nodes)
-        self.fleet = Fleet(len(ids), spare_hosts, self._new_node)
+        self.fleet = Fleet(len(node_ids), spare_host_count, self._new_node)
         self.nodes = self.fleet.nodes
-        change_rng = self._make_rng("kinds of changes")
+        member_change_rng = self._make_rng("kinds of changes")
         self.member_changes = MemberChanges(
-            self.fleet, self.schedule, self.checks.view, CLUSTER_ID, change_rng, self._start_operator
+            self.fleet, self.schedule, self.checks.view, CLUSTER_ID, member_change_rng, self._start_operator
         )
         self._client_rng = self._make_rng("clients")
         self.workload = Workload(
@@ -191,23 +193,23 @@ class Simulation:
         self.nemesis = Nemesis(
             self.schedule,
             lambda name: self._make_rng(f"nemesis/{name}"),
-            self.fleet.participants,
+            self.fleet.started_nodes,
             self.network,
             settings,
             options.faults,
             self.trace,
             self.member_changes,
             self._revoke_access,
-            RollingUpgrade(self.schedule, self.fleet.participants),
+            RollingUpgrade(self.schedule, self.fleet.started_nodes),
         )
         if settings.rolling_upgrade:
             version_rng = self._make_rng("versions")
-            for node in version_rng.sample(self.fleet.participants, version_rng.randint(1, len(ids))):
+            for node in version_rng.sample(self.fleet.started_nodes, version_rng.randint(1, len(node_ids))):
                 node.old_feature_level = settings.old_feature_level
         self._clients = {}
         self.applications = Applications(settings, self._make_rng)
         self.connections = Connections(
-            self.schedule, self._make_rng("connections"), self.fleet.by_endpoint, self.nemesis.client_cuts,
+            self.schedule, self._make_rng("connections"), self.fleet.nodes_by_endpoint, self.nemesis.client_partitions,
             settings.config.client_queue_max_messages,
         )  # fmt: skip
         self.expired_ttl_keys = 0
@@ -218,39 +220,47 @@ class Simulation:
         """The number of duplicate writes in the log that returned a cached result."""
         self.concurrent_write_count = 0
         """The number of writes in the fault phase that started while their application had another in flight."""
-        self.watchers = {FIRST_WATCHER + index: self._new_watcher(index) for index in range(settings.watchers)}
-        tasks = [self._new_client(FIRST_CONCURRENT_TASK + task) for task in range(settings.concurrent_tasks)]
+        self.watchers = {FIRST_WATCHER_NUMBER + index: self._new_watcher(index) for index in range(settings.watchers)}
+        tasks = [self._new_client(FIRST_CONCURRENT_TASK_NUMBER + task) for task in range(settings.concurrent_tasks)]
         self.concurrent_workload = ConcurrentWorkload(self.schedule, self._make_rng("crowd"), tasks)
 
-        broker_clients = [self._new_client(FIRST_BROKER + number) for number in range(settings.brokers)]
+        broker_clients = [
+            self._new_client(FIRST_BROKER_NUMBER + client_number) for client_number in range(settings.brokers)
+        ]
         self.broker_workload = BrokerWorkload(self.schedule, self._make_rng("brokers"), broker_clients)
-        numbers = (
-            range(FIRST_FEATURE_CLIENT, FIRST_FEATURE_CLIENT + FEATURE_CLIENT_COUNT) if settings.rolling_upgrade else ()
+        client_numbers = (
+            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT)
+            if settings.rolling_upgrade
+            else ()
         )
-        feature_clients = [self._new_client(number) for number in numbers]
+        feature_clients = [self._new_client(client_number) for client_number in client_numbers]
         self.feature_level_workload = FeatureLevelWorkload(self.schedule, self._make_rng("pioneers"), feature_clients)
         self.async_store_workload = AsyncStoreWorkload(
             settings.async_stores,
             settings.clients,
-            tuple(self.fleet.by_endpoint),
+            tuple(self.fleet.nodes_by_endpoint),
             self.schedule,
             self.connections,
             self._make_rng,
         )
-        numbers = range(REVOKING_ADMIN, REVOKING_ADMIN + 1 + KEY_OWNER_COUNT) if settings.access_keys else ()
+        client_numbers = (
+            range(REVOKING_ADMIN_NUMBER, REVOKING_ADMIN_NUMBER + 1 + KEY_OWNER_COUNT) if settings.access_keys else ()
+        )
         self.revocation_workload = RevocationWorkload(
-            self.schedule, self._make_rng("holders"), [self._new_client(number) for number in numbers]
+            self.schedule,
+            self._make_rng("holders"),
+            [self._new_client(client_number) for client_number in client_numbers],
         )
         self.login_workload = LoginWorkload(
             self.schedule, self._make_rng("logins"), self.fleet, self.checks, settings.access_keys
         )
 
-    def _make_rng(self, name):
+    def _make_rng(self, stream_name):
         """Return an independent random stream, so that a change to one component does not affect the others.
 
         The name is part of the stream's seed. Renaming a stream changes every run, and invalidates recorded seeds.
         """
-        return random.Random(f"{self.options.seed}/{name}")
+        return random.Random(f"{self.options.seed}/{stream_name}")
 
     def _new_node(self, member, predecessor):
         node_id = member.node_id
@@ -269,7 +279,7 @@ class Simulation:
     def _assign_new_id(self, node_id):
         """Restart a node that has lost data under a new ID, as the supervisor does."""
         successor = self.fleet.assign_new_id(self.nodes[node_id])
-        self.schedule.after(NEW_ID_RESTART_MS * MS, successor.boot_if_down, 0)
+        self.schedule.after(NEW_ID_RESTART_DELAY_MS * MS, successor.boot_if_down, 0)
 
     @property
     def members(self):
@@ -293,8 +303,8 @@ class Simulation:
 
     def run(self):
         """Run both phases and all checks. Raises Violation, or any exception of the product."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(link, "time", VirtualTimeModule(self.schedule))
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(link, "time", VirtualTimeModule(self.schedule))
             try:
                 self._run()
             finally:
@@ -302,15 +312,19 @@ class Simulation:
 
     def _run(self):
         start_rng = self._make_rng("starts")
-        delays = [
-            round(start_rng.choice((0.001, 0.1, 3.0)) * start_rng.random() * SECOND) for _ in self.fleet.participants
+        boot_delays_us = [
+            round(start_rng.choice((0.001, 0.1, 3.0)) * start_rng.random() * SECOND) for _ in self.fleet.started_nodes
         ]
-        for node, delay in zip(self.fleet.participants.copy(), delays, strict=True):
-            self.schedule.after(delay, node.boot_if_down, 0)
-        for number in range(self.settings.clients):
-            self.workload.add_client(self._new_client(number))
+        for node, boot_delay_us in zip(self.fleet.started_nodes.copy(), boot_delays_us, strict=True):
+            self.schedule.after(boot_delay_us, node.boot_if_down, 0)
+        for client_number in range(self.settings.clients):
+            self.workload.add_client(self._new_client(client_number))
         sessionless_client = SessionlessClient(
-            SESSIONLESS_CLIENT, tuple(self.fleet.by_endpoint), self.schedule, self._transmit, self._on_complete
+            SESSIONLESS_CLIENT_NUMBER,
+            tuple(self.fleet.nodes_by_endpoint),
+            self.schedule,
+            self._transmit,
+            self._on_complete,
         )
         self._clients[sessionless_client.envelope] = sessionless_client
         self.workload.add_sessionless_client(sessionless_client)
@@ -323,7 +337,7 @@ class Simulation:
             self.login_workload.start()
         for watcher in self.watchers.values():
             self.schedule.after(self._client_rng.randrange(3 * SECOND), watcher.start)
-        self.nemesis.start(round(self.options.seconds * SECOND), min(delays) + FIRST_FAULT_MS * MS)
+        self.nemesis.start(round(self.options.seconds * SECOND), min(boot_delays_us) + FIRST_FAULT_MIN_DELAY_MS * MS)
         self.schedule.run_until(round(self.options.seconds * SECOND))
         self._heal()
         self._check_liveness()
@@ -348,31 +362,35 @@ class Simulation:
         for watcher in self.watchers.values():
             watcher.heal()
         # A disk that was measured just before is still reported as full.
-        self.schedule.run_until(max(self.schedule.now, hung_until) + LOCAL_MESSAGE_MS * MS)
+        self.schedule.run_until(max(self.schedule.now, hung_until) + LOCAL_MESSAGE_MAX_LATENCY_MS * MS)
         if self.settings.member_changes:
             # A node keeps retrying an operator's last request until it times out.
             self.schedule.run_until(self.schedule.now + 2 * REQUEST_TIMEOUT_MS * MS)
 
     def _check_liveness(self):
         config = self.settings.config
-        self._wait_for("a leader that all nodes agree on", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
+        self._wait_for(
+            "a leader that all nodes agree on", MAX_ELECTION_TIMEOUTS * config.election_max_ms, self._has_leader
+        )
         if self.settings.member_changes:
             self._wait_for(
                 "the membership to match the running nodes", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
             )
             self._wait_for(
-                "a leader that all nodes agree on", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader
+                "a leader that all nodes agree on", MAX_ELECTION_TIMEOUTS * config.election_max_ms, self._has_leader
             )
         self._wait_for(
             "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
         )
-        self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_disarmed)
-        self._require_writes()
-        self._wait_for(f"{OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._has_enough_successes)
+        self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_alarm_disarmed)
+        self._require_writes_to_succeed()
+        self._wait_for(
+            f"{SUCCESSFUL_OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._has_enough_successes
+        )
         if self.settings.concurrent_tasks:
             # Run long enough for a straggler, and for hundreds of other writes in the meantime.
             self.schedule.run_until(self.schedule.now + 2 * STRAGGLER_DELAY_US)
-            self._require_writes()
+            self._require_writes_to_succeed()
         self.workload.stop()
         self.concurrent_workload.stop()
         self.broker_workload.stop()
@@ -410,19 +428,19 @@ class Simulation:
         # An entry that changes no key, such as a compaction, may have been committed in the meantime.
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
 
-    def _require_writes(self):
+    def _require_writes_to_succeed(self):
         """Require a write in each application's session to succeed promptly, despite its other writes in flight."""
-        first_number = FIRST_LIVENESS_CLIENT + len(self._clients)
+        first_client_number = FIRST_LIVENESS_CLIENT_NUMBER + len(self._clients)
         clients = [
-            self._new_client(first_number + index, application)
+            self._new_client(first_client_number + index, application)
             for index, application in enumerate(self.applications.all)
         ]
         for client in clients:
             client.invoke("put", (f"/again/{client.number}", b"%d" % client.number), None, 5_000)
-        unused_hosts = len(self.fleet.by_endpoint) - len(self.members)
+        unused_host_count = len(self.fleet.nodes_by_endpoint) - len(self.members)
         self._wait_for(
             "a write of every application",
-            WRITE_TIMEOUT_MS * (1 + unused_hosts),
+            WRITE_TIMEOUT_MS * (1 + unused_host_count),
             lambda: all(client.operations[-1].outcome == OK for client in clients),
         )
 
@@ -435,18 +453,18 @@ class Simulation:
 
     def _has_leader(self):
         """Whether all nodes agree on a leader. Nodes without state are ignored, because they need a snapshot first."""
-        roles = [node.role for node in self.members if node.disk.has_state]
+        roles = [node.role for node in self.members if node.disk.has_recoverable_state]
         return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
 
     def _is_at_newest_feature_level(self):
         return all(node.machine.feature_level == limits.FEATURE_LEVEL for node in self.members)
 
     def _has_enough_successes(self):
-        return sum(operation.outcome == OK for operation in self.operations) >= OPERATIONS_MIN
+        return sum(operation.outcome == OK for operation in self.operations) >= SUCCESSFUL_OPERATIONS_MIN
 
     def _are_replicas_caught_up(self):
-        committed = len(self.checks.view.committed)
-        return all(node.machine.applied_index == committed for node in self.members)
+        commit_index = len(self.checks.view.committed)
+        return all(node.machine.applied_index == commit_index for node in self.members)
 
     def _are_watches_caught_up(self):
         revision = self.members[0].machine.revision
@@ -462,7 +480,7 @@ class Simulation:
         writes = [("put", (key, self.workload.unique_value(client)), None) for key in self.workload.keys[:1]]
         reads = [("get", (key,), LINEARIZABLE) for key in self.workload.keys]
         for op, args, consistency in [*writes, *reads]:
-            endpoint = list(self.fleet.by_endpoint).index(node.client_address)
+            endpoint = list(self.fleet.nodes_by_endpoint).index(node.client_address)
             client.invoke(op, args, consistency, 5_000, endpoint=endpoint)
             self._wait_for(f"{op} at node {node.node_id}", 6_000, lambda: not client.is_busy)
             if client.operations[-1].outcome != OK:
@@ -471,12 +489,12 @@ class Simulation:
     def _probe_lease(self):
         """Require a new lease to expire promptly. Retry after a leader change, because it pauses cluster time."""
         config = self.settings.config
-        ttl_ms = PROBE_TTL_MS + PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
+        ttl_ms = LEASE_PROBE_TTL_MS + LEASE_PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
         client = self._new_client(self.settings.clients + len(self.members))
-        limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_ALLOWANCE_MS
-        for number in range(LEASE_PROBE_ATTEMPTS):
+        limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_DELAY_ALLOWANCE_MS
+        for attempt in range(LEASE_PROBE_ATTEMPTS):
             is_finished = partial(self._is_lease_probe_finished, self._highest_term())
-            client.invoke("put_with_ttl", (f"/ttl/probe/{number}", b"", PROBE_TTL_MS), None, 5_000)
+            client.invoke("put_with_ttl", (f"/ttl/probe/{attempt}", b"", LEASE_PROBE_TTL_MS), None, 5_000)
             self._wait_for("the response to a lease grant", 6_000, lambda: not client.is_busy)
             self._wait_for("a due lease to expire", limit_ms, is_finished)
             if self._are_all_leases_expired():
@@ -489,27 +507,27 @@ class Simulation:
         return max(node.role.term for node in self.members)
 
     def _check_history(self):
-        operations, committed = self.operations, self.checks.view.committed
+        operations, committed_entries = self.operations, self.checks.view.committed
         revisions = []
-        archive, sessions = Archive(), ObservedSessions()
-        reference = replay(committed, revisions, archive, sessions)
+        archive, sessions = EventArchive(), ObservedSessions()
+        reference_machine = replay(committed_entries, revisions, archive, sessions)
         self.deduplicated_writes = sessions.duplicate_count
-        check_replicas({node.node_id: node.machine for node in self.members}, reference)
+        check_replicas({node.node_id: node.machine for node in self.members}, reference_machine)
         check_reads(operations, archive)
         check_exactly_once(operations, archive.events)
         check_removals(operations, archive)
-        check_revocations(committed, archive.events)
-        self.login_workload.counts += check_logins(self.login_workload.exchanges, committed, archive)
-        check_level_1(committed)
-        check_level_2(committed)
-        check_level_3(committed)
+        check_revocations(committed_entries, archive.events)
+        self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, archive)
+        check_level_1(committed_entries)
+        check_level_2(committed_entries)
+        check_level_3(committed_entries)
         check_key_lifetimes(archive.events)
         check_revisions(archive, check_transactions(operations, archive))
         check_locks(operations, archive)
         check_mirrors(self.async_store_workload.applications, archive)
-        timing_arguments = revisions, self.checks.delivery_times.by_index, self.settings.drift_ppm
-        self.expired_ttl_keys = check_expiries(operations, archive, *timing_arguments)
-        self.expired_leases = check_leases(operations, archive, *timing_arguments)
+        expiry_check_arguments = revisions, self.checks.delivery_times.by_index, self.settings.drift_ppm
+        self.expired_ttl_keys = check_expiries(operations, archive, *expiry_check_arguments)
+        self.expired_leases = check_leases(operations, archive, *expiry_check_arguments)
         check_unique_ids(operations)
         check_prefixes(operations, archive)
         check_registers(operations)
@@ -528,8 +546,8 @@ class Simulation:
 
     def _start_operator(self, action, node):
         operator = Operator(
-            FIRST_OPERATOR + len(self._clients),
-            tuple(self.fleet.by_endpoint),
+            FIRST_OPERATOR_NUMBER + len(self._clients),
+            tuple(self.fleet.nodes_by_endpoint),
             self.schedule,
             self._client_rng,
             self._transmit,
@@ -540,48 +558,51 @@ class Simulation:
         return operator
 
     def _on_operator_complete(self, outcome):
-        self.member_changes.counts[EFFECT_PREFIX + outcome] += 1
+        self.member_changes.counts[MEMBER_EFFECT_PREFIX + outcome] += 1
         self.trace.add(self.schedule.now, "operator", outcome)
 
-    def _new_client(self, number, application=None):
+    def _new_client(self, client_number, application=None):
         rng = self._client_rng
-        endpoints = list(self.fleet.by_endpoint)
-        if number < self.settings.clients:
+        endpoints = list(self.fleet.nodes_by_endpoint)
+        if client_number < self.settings.clients:
             rng.shuffle(endpoints)
-        application = application or self.applications.for_client(number)
-        client = Client(number, tuple(endpoints), self.schedule, application, self._transmit, self._on_complete)
+        application = application or self.applications.for_client(client_number)
+        client = Client(client_number, tuple(endpoints), self.schedule, application, self._transmit, self._on_complete)
         self._clients[client.envelope] = client
         return client
 
     def _new_watcher(self, index):
         """Create a watcher that shares the host, and thus the partitions, of a workload client."""
-        client = self._new_client(FIRST_WATCHER + index)
+        client = self._new_client(FIRST_WATCHER_NUMBER + index)
         rng = self._make_rng(f"watcher {index}")
         env = WatcherEnvironment(self.schedule, self.trace, self.connections, self.checks.report_fact)
         client_host = index % self.settings.clients
-        return Watcher(client, client_host, tuple(self.fleet.by_endpoint), choose_profile(rng), env, rng)
+        return Watcher(client, client_host, tuple(self.fleet.nodes_by_endpoint), choose_profile(rng), env, rng)
 
-    def _transmit(self, number, endpoint, body):
-        node = self.fleet.by_endpoint[endpoint]
+    def _transmit(self, client_number, endpoint, body):
+        node = self.fleet.nodes_by_endpoint[endpoint]
         if not node.is_serving:
             return False
-        if (min(number, FIRST_CONCURRENT_TASK), node.node_id) not in self.nemesis.client_cuts:
+        if (min(client_number, FIRST_CONCURRENT_TASK_NUMBER), node.node_id) not in self.nemesis.client_partitions:
             self.schedule.after(
-                self._draw_latency_us(number), node.receive_from_client, (b"client-%d" % number, b""), body
+                self._draw_latency_us(client_number),
+                node.receive_from_client,
+                (b"client-%d" % client_number, b""),
+                body,
             )
         else:
             self.nemesis.counts["client_messages_dropped"] += 1
         return True
 
     def _send_to_client(self, node_id, envelope, body, sent_at):
-        name = envelope[0].decode()
-        self.trace.add(self.schedule.now, "response", node_id, name, crc32(body), payload=body)
+        client_name = envelope[0].decode()
+        self.trace.add(self.schedule.now, "response", node_id, client_name, crc32(body), payload=body)
         if envelope in self.login_workload:
             return self.login_workload.receive_response(envelope, body)
         client = self._clients.get(envelope)
         if client is None:
             return self.connections.send_to_client(envelope, body)
-        if (min(client.number, FIRST_CONCURRENT_TASK), node_id) not in self.nemesis.client_cuts:
+        if (min(client.number, FIRST_CONCURRENT_TASK_NUMBER), node_id) not in self.nemesis.client_partitions:
             self.schedule.after(self._draw_latency_us(client.number), client.receive_reply, body, node_id, sent_at)
         else:
             self.nemesis.counts["client_messages_dropped"] += 1
@@ -589,9 +610,9 @@ class Simulation:
 
     def _draw_latency_us(self, client):
         """Draw a message's latency. The writes of one concurrent burst arrive together, except for rare stragglers."""
-        if client < FIRST_CONCURRENT_TASK:
+        if client < FIRST_CONCURRENT_TASK_NUMBER:
             return 100 + int(self._client_rng.expovariate(1 / 200))
-        return STRAGGLER_DELAY_US if self._client_rng.random() < STRAGGLER_CHANCE else TASK_LATENCY_US
+        return STRAGGLER_DELAY_US if self._client_rng.random() < STRAGGLER_CHANCE else CONCURRENT_TASK_LATENCY_US
 
     def _revoke_access(self, rng):
         return self.revocation_workload.revoke(rng)

@@ -10,8 +10,8 @@ from danube_raft.node.system.forked_job import SlicedJob
 def split_chunks(chunks, chunk_bytes):
     """Split the chunks into parts of at most `chunk_bytes`."""
     for chunk in chunks:
-        for start in range(0, len(chunk), chunk_bytes):
-            yield chunk[start : start + chunk_bytes]
+        for start_offset in range(0, len(chunk), chunk_bytes):
+            yield chunk[start_offset : start_offset + chunk_bytes]
 
 
 def make_job_starter(rng, started_jobs, is_slow=lambda: True):

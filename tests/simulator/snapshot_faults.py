@@ -9,13 +9,13 @@ from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 NO_TARGET = "no target"
 """The description of a fault that found no target."""
 
-LAG_TIMEOUT_US = 6 * SECOND
-LAG_POLL_US = 20 * MS
+PURGE_WAIT_TIMEOUT_US = 6 * SECOND
+PURGE_POLL_INTERVAL_US = 20 * MS
 """The time limit and the polling interval for the wait until the other nodes have purged past a lagging node."""
-DOWN_MAX_US = 2 * SECOND
-CORRUPTION_VARIANTS = 3
+DOWNTIME_MAX_US = 2 * SECOND
+CORRUPTION_VARIANT_COUNT = 3
 """The number of variants of `corrupt_snapshot`, which are equally likely."""
-NODES_MIN = 3
+LAGGING_FOLLOWER_MIN_NODES = 3
 RECEIVER_STEPS = ("stage", "staged", "install", "load")
 """The steps of a node that receives a snapshot."""
 
@@ -43,19 +43,19 @@ class SnapshotFaults:
 
     def crash_at_step(self, rng):
         """Crash a node, kill one of its processes or isolate it, when or shortly after it reaches a snapshot step."""
-        running = [node for node in self._nodes if node.is_up]
-        if not running:
+        running_nodes = [node for node in self._nodes if node.is_up]
+        if not running_nodes:
             return NO_TARGET
         # The receiver's steps get more weight, because they are the rarest.
         step = rng.choice((*SNAPSHOT_STEPS, *RECEIVER_STEPS, *RECEIVER_STEPS))
-        target = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
+        target_component = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
         delay_us = rng.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
-        down_us = rng.randrange(DOWN_MAX_US)
+        downtime_us = rng.randrange(DOWNTIME_MAX_US)
         lagging_node = self._choose_non_leader(rng) if step in (*RECEIVER_STEPS, "send") else None
         if lagging_node is not None:
             # Crash the node instead of isolating it, because a partition may heal at any time.
             self._take_offline(lagging_node, should_crash=True)
-        node = lagging_node if lagging_node is not None and step != "send" else rng.choice(running)
+        node = lagging_node if lagging_node is not None and step != "send" else rng.choice(running_nodes)
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
         if step == "send" and leaders:
             node = leaders[-1]
@@ -64,54 +64,56 @@ class SnapshotFaults:
             node.crash()
             self._schedule.after(MS, node.boot_if_down, node.boot_epoch)
         boot_epoch = node.boot_epoch + (not node.is_up)
-        injection = (self._inject_now, node, boot_epoch, target, down_us)
-        node.snapshot_steps.set_trap(step, lambda: self._schedule.after(delay_us, *injection))
-        return f"{target or 'all'} of node {node.node_id}, {delay_us / MS} ms after it reaches the step {step}"
+        injection_call = (self._inject_now, node, boot_epoch, target_component, downtime_us)
+        node.snapshot_steps.call_at_step(step, lambda: self._schedule.after(delay_us, *injection_call))
+        return (
+            f"{target_component or 'all'} of node {node.node_id}, {delay_us / MS} ms after it reaches the step {step}"
+        )
 
-    def corrupt_snapshot(self, node, down_us, may_lose_all):
+    def corrupt_snapshot(self, node, downtime_us, may_lose_all_snapshots):
         """Corrupt a node's newest snapshot, provided that an intact snapshot remains, or lose all of its snapshots.
 
         The newest snapshot is corrupted while the node is down, or while the leader sends it to a lagging follower.
         """
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
         others = [other for other in self._nodes if other.is_up and other not in leaders]
-        if down_us % CORRUPTION_VARIANTS == 0 and leaders and len(others) >= NODES_MIN - 1:
+        if downtime_us % CORRUPTION_VARIANT_COUNT == 0 and leaders and len(others) >= LAGGING_FOLLOWER_MIN_NODES - 1:
             self._take_offline(others[0], should_crash=True)
             leader = leaders[-1]
-            leader.snapshot_steps.set_trap("send", leader.disk.corrupt_newest_silently)
+            leader.snapshot_steps.call_at_step("send", leader.disk.corrupt_newest_snapshot_silently)
             return f"node {others[0].node_id} lags, and node {leader.node_id} sends it a corrupt snapshot"
         node.crash()
-        self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
-        if down_us % CORRUPTION_VARIANTS == 1 and may_lose_all:
-            node.disk.lose_snapshots(corrupt=down_us % 2 == 0)
+        self._schedule.after(downtime_us, node.boot_if_down, node.boot_epoch)
+        if downtime_us % CORRUPTION_VARIANT_COUNT == 1 and may_lose_all_snapshots:
+            node.disk.lose_snapshots(corrupt=downtime_us % 2 == 0)
             return f"node {node.node_id} is down, and loses all its snapshots"
         description = (
             "its newest snapshot is corrupt" if node.disk.corrupt_newest_snapshot() else "it has no spare snapshot"
         )
         return f"node {node.node_id} is down, {description}"
 
-    def _inject_now(self, node, boot_epoch, target, down_us):
+    def _inject_now(self, node, boot_epoch, target_component, downtime_us):
         if not self._running or not node.is_up or node.boot_epoch != boot_epoch:
             return
-        if target == LINKS:
+        if target_component == LINKS:
             self._network.isolate(node.node_id, inward=True, outward=True, reset=False)
-            self._schedule.after(down_us, self._network.rejoin, node.node_id)
-        elif target:
-            node.kill(target)
+            self._schedule.after(downtime_us, self._network.rejoin, node.node_id)
+        elif target_component:
+            node.kill(target_component)
         else:
             node.crash()
-            self._schedule.after(down_us, node.boot_if_down, node.boot_epoch)
+            self._schedule.after(downtime_us, node.boot_if_down, node.boot_epoch)
 
     def _choose_non_leader(self, rng):
         others = [node for node in self._nodes if node.is_up and node.role.role != "leader"]
-        return rng.choice(others) if others and len(self._nodes) >= NODES_MIN else None
+        return rng.choice(others) if others and len(self._nodes) >= LAGGING_FOLLOWER_MIN_NODES else None
 
     def _take_offline(self, node, should_crash):
         if should_crash:
             node.crash()
         else:
             self._network.isolate(node.node_id, inward=True, outward=True, reset=False)
-        self._rejoin_when_purged(node, node.boot_epoch, self._schedule.now + LAG_TIMEOUT_US)
+        self._rejoin_when_purged(node, node.boot_epoch, self._schedule.now + PURGE_WAIT_TIMEOUT_US)
 
     def _rejoin_when_purged(self, node, boot_epoch, deadline):
         last_index = node.disk.log_bounds[1]
@@ -120,4 +122,4 @@ class SnapshotFaults:
             self._network.rejoin(node.node_id)
             node.boot_if_down(boot_epoch)
         else:
-            self._schedule.after(LAG_POLL_US, self._rejoin_when_purged, node, boot_epoch, deadline)
+            self._schedule.after(PURGE_POLL_INTERVAL_US, self._rejoin_when_purged, node, boot_epoch, deadline)

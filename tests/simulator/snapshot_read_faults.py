@@ -11,7 +11,7 @@ MAX_SUCCESSFUL_READS = 4
 """Bounds the successful reads before the failure. A start reads both ends of each snapshot, then one in full."""
 RESTART_CHANCE = 0.6
 """The chance of an immediate restart, which causes the most snapshot reads."""
-RESTART_MAX_US = 500 * MS
+RESTART_MAX_DELAY_US = 500 * MS
 
 
 def fail_snapshot_read(schedule, rng, node):
@@ -19,13 +19,13 @@ def fail_snapshot_read(schedule, rng, node):
     if not node.is_up:
         return NO_TARGET
     # Restart a node that is still starting, because only a new start protects its last usable snapshot.
-    successes_first, should_restart = (
+    successes_before_failure, should_restart = (
         rng.randrange(MAX_SUCCESSFUL_READS),
         rng.random() < RESTART_CHANCE or not node.is_serving,
     )
-    node.disk.fail_snapshot_read(successes_first)
+    node.disk.fail_snapshot_read(successes_before_failure)
     if should_restart:
         node.crash()
-        schedule.after(rng.randrange(RESTART_MAX_US), node.boot_if_down, node.boot_epoch)
-    restart = "restarts, " if should_restart else ""
-    return f"node {node.node_id} {restart}reads {successes_first} snapshots and then fails"
+        schedule.after(rng.randrange(RESTART_MAX_DELAY_US), node.boot_if_down, node.boot_epoch)
+    restart_text = "restarts, " if should_restart else ""
+    return f"node {node.node_id} {restart_text}reads {successes_before_failure} snapshots and then fails"

@@ -1,6 +1,6 @@
 """Tracks each step of a node's snapshot handling, from the messages between its processes and to its peers.
 
-Each step is counted and reported to the checks. A trap fires the next time that a given step is reached, so a fault can
+Each step is counted and reported to the checks. A callback can run when a given step is next reached, so a fault can
 be injected at a point that random timing would rarely hit.
 """
 
@@ -32,7 +32,7 @@ _STEP_BY_MESSAGE = {
 }
 
 
-SILENCE_US = 300 * MS
+TRANSFER_INTERRUPTED_AFTER_US = 300 * MS
 """A transfer counts as interrupted after this long without a chunk."""
 
 
@@ -47,38 +47,38 @@ class SnapshotSteps:
     def __init__(self, node_id, disk, counts, report_fact):
         self._node_id = node_id
         self._disk = disk
-        self._counts = counts
+        self._effect_counts = counts
         self._report_fact = report_fact
-        self._trap = None
-        self._is_taking = self._is_installing = False
-        self._loaded_point = (0, 0)
+        self._step_trigger = None
+        self._is_taking_snapshot = self._is_installing = False
+        self._loaded_index_and_term = (0, 0)
         self._last_chunk = None
         """The last snapshot chunk that the node received."""
 
-    def set_trap(self, step, callback):
-        """Call `callback` once, when `step` is next reached. This replaces any earlier trap."""
+    def call_at_step(self, step, callback):
+        """Call `callback` once, when `step` is next reached. This replaces any earlier callback."""
         assert step in (*SNAPSHOT_STEPS, *STATE_LOSS_STEPS)
-        self._trap = (step, callback)
+        self._step_trigger = (step, callback)
 
     def on_node_stopped(self):
-        self._counts["snapshot_writes_interrupted"] += self._is_taking
-        self._counts["installs_interrupted"] += self._is_installing
-        self._is_taking = self._is_installing = False
-        self._loaded_point = (0, 0)
+        self._effect_counts["snapshot_writes_interrupted"] += self._is_taking_snapshot
+        self._effect_counts["installs_interrupted"] += self._is_installing
+        self._is_taking_snapshot = self._is_installing = False
+        self._loaded_index_and_term = (0, 0)
         self._last_chunk = None
-        self._trap = None
+        self._step_trigger = None
 
-    def on_local_message(self, message, to_log=False):
-        """Track a message between two of the node's processes. `to_log` is set if the log-writer receives it."""
+    def on_local_message(self, message, is_to_log_writer=False):
+        """Track a message between two of the node's processes."""
         node_id = self._node_id
         if isinstance(message, local.GetChain):
-            if not to_log:
-                self._is_taking = True
+            if not is_to_log_writer:
+                self._is_taking_snapshot = True
                 self._reach_step("take")
         elif isinstance(message, local.SnapshotDone):
             self._on_snapshot_done(message)
         elif isinstance(message, local.Purge):
-            self._counts["logs_purged"] += 1
+            self._effect_counts["logs_purged"] += 1
             self._report_fact(PurgeIssued(node_id, message.index, self._disk.presumed_intact_snapshots()))
         elif isinstance(message, local.StageChunk):
             self._is_installing = True
@@ -98,10 +98,10 @@ class SnapshotSteps:
 
     def on_peer_send(self, message):
         if isinstance(message, peer.SnapshotChunk):
-            self._counts["snapshots_sent"] += message.offset == 0
+            self._effect_counts["snapshots_sent"] += message.offset == 0
             self._reach_step("send")
         elif isinstance(message, peer.AskSnapshot):
-            self._counts["snapshots_requested"] += 1
+            self._effect_counts["snapshots_requested"] += 1
             self._report_fact(SnapshotRequested(self._node_id))
             self._reach_step("request")
 
@@ -112,31 +112,32 @@ class SnapshotSteps:
             self._last_chunk = _ReceivedChunk(message.sha256, header.sender, header.term, now)
             if previous_chunk is not None and previous_chunk.sha256 == message.sha256 and message.offset > 0:
                 was_interrupted = (
-                    previous_chunk[1:3] != self._last_chunk[1:3] or now - previous_chunk.received_at > SILENCE_US
+                    previous_chunk[1:3] != self._last_chunk[1:3]
+                    or now - previous_chunk.received_at > TRANSFER_INTERRUPTED_AFTER_US
                 )
-                self._counts["transfers_resumed"] += was_interrupted
+                self._effect_counts["transfers_resumed"] += was_interrupted
 
     def _on_snapshot_done(self, message):
         self._report_fact(SnapshotReported(self._node_id, message))
-        if message[:2] != self._loaded_point:
-            self._is_taking = False
-            self._counts["snapshots_taken"] += 1
+        if message[:2] != self._loaded_index_and_term:
+            self._is_taking_snapshot = False
+            self._effect_counts["snapshots_taken"] += 1
             self._reach_step("taken")
 
     def _on_load_request(self, message):
         installed = isinstance(message, local.SnapshotInstalled)
-        self._loaded_point = (message.index, message.term)
+        self._loaded_index_and_term = (message.index, message.term)
         self._report_fact(SnapshotLoadRequested(self._node_id, message.index, message.term, installed))
         if installed:
             self._is_installing = False
-            self._counts["snapshots_installed"] += 1
+            self._effect_counts["snapshots_installed"] += 1
         elif message.index:
-            self._counts["restarts_from_snapshot"] += 1
+            self._effect_counts["restarts_from_snapshot"] += 1
             # Count a fallback if a newer snapshot exists but is unreadable.
-            self._counts["snapshot_fallbacks"] += self._disk.has_corrupt_snapshot_after(message.index)
+            self._effect_counts["snapshot_fallbacks"] += self._disk.has_corrupt_snapshot_after(message.index)
 
     def _reach_step(self, step):
-        if self._trap is not None and self._trap[0] == step:
-            callback, self._trap = self._trap[1], None
-            self._counts[f"stopped at {step}"] += 1
+        if self._step_trigger is not None and self._step_trigger[0] == step:
+            callback, self._step_trigger = self._step_trigger[1], None
+            self._effect_counts[f"stopped at {step}"] += 1
             callback()

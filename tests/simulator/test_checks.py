@@ -25,7 +25,7 @@ from danube_raft.wire.entry import pack_configuration as pack
 from tests.simulator import async_store_workload
 from tests.simulator.broker_workload import FENCED_PREFIX, LOCKS_PREFIX
 from tests.simulator.checks import facts
-from tests.simulator.checks.archive import Archive
+from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import (
@@ -183,7 +183,7 @@ NODE_VIOLATIONS = {
 
 
 @pytest.mark.parametrize("violation", NODE_VIOLATIONS)
-def test_online_checks_detect_node_violation(violation):
+def test_online_checks_detect_violated_node_invariants(violation):
     with pytest.raises(Violation, match=violation):
         NODE_VIOLATIONS[violation](valid_stream())
 
@@ -250,7 +250,7 @@ def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_qu
 
 def archive_from(*payloads):
     """Return the archive of a log with these commands, stamped 100 ms apart."""
-    archive = Archive()
+    archive = EventArchive()
     replay(
         [Entry(i, 1, KIND_BATCH, 100 * i, 0, (1, 1, i), command) for i, command in enumerate(payloads, start=1)],
         None,
@@ -361,6 +361,6 @@ HISTORY_VIOLATIONS = {
 
 
 @pytest.mark.parametrize("violation", HISTORY_VIOLATIONS)
-def test_history_checks_detect_violation(violation):
+def test_history_checks_detect_invalid_client_histories(violation):
     with pytest.raises(Violation, match=violation):
         HISTORY_VIOLATIONS[violation]()

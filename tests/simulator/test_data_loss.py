@@ -41,7 +41,7 @@ def disk_after_random_writes(seed):
 
 
 @pytest.mark.parametrize("loss", ["roll_back_log", "corrupt_mark"])
-def test_data_loss_forces_new_id_and_keeps_the_intact_log(loss):
+def test_data_loss_forces_new_node_id_and_keeps_the_intact_log(loss):
     detected_count = 0
     for seed in range(60):
         disk = disk_after_random_writes(seed)

@@ -18,9 +18,9 @@ from tests.simulator.snapshot_steps import STATE_LOSS_STEPS
 
 pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
 
-SECONDS = 12.0
+FAULT_PHASE_S = 12.0
 POLL_INTERVAL_US = 5 * MS
-DOWN_US = 300 * MS
+DOWNTIME_US = 300 * MS
 WRITER_CLIENT, DIGEST_CLIENT = 5_000, 5_001
 
 
@@ -114,36 +114,39 @@ class DivergenceScenario:
             return
         self.was_leader = victim.role.role == "leader"
         if self.crash_step == "discard":
-            self._set_trap(victim)
+            self._arm_crash_at_step(victim)
         self.digest_client.invoke("digest", (), None, 5_000, recorded_args=("",))
         self._is_digest_requested, self._boot_epoch = True, victim.boot_epoch
 
     def _are_all_ready(self):
         """Whether all nodes have caught up. A lagging node would skip the digest."""
-        return all(node.is_up and node._kv is not None and node._kv.ready for node in self.simulation.nodes.values())
+        return all(
+            node.is_up and node._kv_server is not None and node._kv_server.ready
+            for node in self.simulation.nodes.values()
+        )
 
-    def _set_trap(self, victim):
+    def _arm_crash_at_step(self, victim):
         # Crash after one microsecond, before the step's message can arrive.
-        victim.snapshot_steps.set_trap(
+        victim.snapshot_steps.call_at_step(
             self.crash_step, lambda: self.simulation.schedule.after(1, self._crash_and_restart, victim)
         )
         self.crash_step = ""
 
     def _crash_and_restart(self, node):
         node.crash()
-        self.simulation.schedule.after(DOWN_US, node.boot_if_down, node.boot_epoch)
+        self.simulation.schedule.after(DOWNTIME_US, node.boot_if_down, node.boot_epoch)
 
     def _monitor_recovery(self):
         victim, digests = self.victim, self.simulation.checks.digests
         if victim.node_id in digests.nodes_without_state:
             has_restarted = victim.is_up and victim.boot_epoch > self._boot_epoch
             if has_restarted and self.crash_step:
-                self._set_trap(victim)
+                self._arm_crash_at_step(victim)
             leader = next((node for node in self.simulation.nodes.values() if node.role.role == "leader"), None)
             if self.leader_crashes and has_restarted and leader is not None and leader.is_up:
                 self.leader_crashes -= 1
                 self._crash_and_restart(leader)
-        elif digests.replaced_count and len(self.digest_client.operations) == 1 and self._are_all_ready():
+        elif digests.replaced_state_count and len(self.digest_client.operations) == 1 and self._are_all_ready():
             self.digest_client.invoke("digest", (), None, 5_000, recorded_args=("",))
 
 
@@ -152,14 +155,14 @@ def run_scenario(monkeypatch, seed, nodes=3, *, victim_is_leader=False, crash_st
     monkeypatch.setattr(
         "tests.simulator.simulation.choose_settings", lambda options: divergence_settings(options.seed, nodes)
     )
-    simulation = Simulation(Options(seed, nodes, SECONDS, ()))
+    simulation = Simulation(Options(seed, nodes, FAULT_PHASE_S, ()))
     scenario = DivergenceScenario(
         simulation, victim_is_leader=victim_is_leader, crash_step=crash_step, leader_crashes=leader_crashes
     )
     simulation.run()
     digests = simulation.checks.digests
     assert scenario.victim is not None, "no node's state was corrupted"
-    assert digests.replaced_count == 1
+    assert digests.replaced_state_count == 1
     assert scenario.victim.counts["snapshots_requested"] > 0
     assert not simulation.checks.view.corrupted_nodes
     assert [operation.outcome for operation in scenario.digest_client.operations] == [OK, OK]
@@ -187,6 +190,6 @@ def test_diverged_node_recovers_despite_leader_crashes(monkeypatch):
 
 
 @pytest.mark.parametrize("step", [*STATE_LOSS_STEPS, "stage", "staged", "load"])
-def test_diverged_node_recovers_from_crash_at_any_step(step, monkeypatch):
+def test_diverged_node_survives_a_crash_at_each_recovery_step(step, monkeypatch):
     scenario = run_scenario(monkeypatch, 1, crash_step=step)
     assert scenario.victim.counts[f"stopped at {step}"] == 1

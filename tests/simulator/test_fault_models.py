@@ -97,7 +97,7 @@ def test_failed_log_write_may_or_may_not_survive_a_crash():
 
 
 @pytest.mark.parametrize(("when", "surviving_counts"), [(BEFORE, {0}), (AFTER, {0, 1})])
-def test_failed_mark_write_may_or_may_not_survive_a_crash(when, surviving_counts):
+def test_failed_durable_mark_write_may_or_may_not_survive_a_crash(when, surviving_counts):
     outcomes = set()
     for seed in range(40):
         disk = Disk(random.Random(seed), lambda change: None)
@@ -155,7 +155,7 @@ def test_cut_link_silently_drops_new_and_in_flight_frames():
     assert net.drain() == [0]
 
 
-def test_closed_connection_is_reported_until_it_heals():
+def test_reset_link_reports_disconnects_to_sender_until_healed():
     """Like ZeroMQ, the network reports the close immediately, and then every failed connection attempt."""
     net = TwoNodeNetwork()
     net.network.cut(1, 2, reset=True)
@@ -269,7 +269,7 @@ def test_process_output_waits_for_fsync_and_is_lost_on_exit():
 
 @pytest.mark.parametrize("method_name", ["tick", "receive"])
 @pytest.mark.parametrize("error", [DiskFailed("worn out"), Corrupt("bad bytes")])
-def test_handler_error_fails_the_run_unless_it_was_injected(error, method_name):
+def test_handler_error_fails_the_simulation_unless_injected(error, method_name):
     def raise_error(*_):
         raise error
 
@@ -312,7 +312,7 @@ def write_test_snapshot(disk, index):
     return writer.commit()
 
 
-def test_disk_crash_can_revert_a_purge():
+def test_disk_crash_can_revert_a_log_purge():
     """Nothing waits for the fsync of a purge, so purged entries can reappear after a crash."""
     outcomes = set()
     for seed in range(20):
@@ -360,8 +360,8 @@ def test_read_fault_spares_the_only_usable_snapshot():
     writer = MemorySnapshots(disk.directory, 77).writer(9, 2, ZERO_CHAIN)
     writer.write(b"of another log")
     writer.commit()
-    for successes_first in range(3):
-        disk.fail_snapshot_read(successes_first)
+    for successes_before_failure in range(3):
+        disk.fail_snapshot_read(successes_before_failure)
         assert loadable_snapshot_indexes(disk) == [9, 8, 4]
     assert not disk.has_failed()
     write_test_snapshot(disk, 9)
@@ -370,7 +370,7 @@ def test_read_fault_spares_the_only_usable_snapshot():
     assert disk.has_failed()
 
 
-def test_slow_job_writes_the_same_snapshot_in_more_steps():
+def test_slowed_snapshot_job_writes_identical_file_in_more_polls():
     """The simulator tests the product's snapshots only if its slow jobs write identical files."""
     machine = populated_machine()
 

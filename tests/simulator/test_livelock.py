@@ -51,7 +51,7 @@ class HungSimulation(Simulation):
 def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, limit_s, monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", simulation_class)
     monkeypatch.setattr("tests.simulator.run.CPU_LIMIT_S", limit_s)
-    monkeypatch.setattr("tests.simulator.shrink.BUDGET_S", 5.0)
+    monkeypatch.setattr("tests.simulator.shrink.SHRINK_TIME_LIMIT_S", 5.0)
     failure = run_seed(Options(1, 3, 0.5))
     assert isinstance(failure, Failure)
     assert failure.signature.startswith(signature)
@@ -73,7 +73,7 @@ def eventually(is_met):
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
-def test_workers_exit_when_the_parent_is_killed(signal_number):
+def test_simulator_workers_exit_when_their_parent_is_killed(signal_number):
     """Orphaned workers would keep using CPU until their simulations finish."""
     arguments = [sys.executable, "-m", "tests.simulator", "--seeds", "2", "--seconds", "20000"]
     with subprocess.Popen(arguments, cwd=ROOT, stdout=subprocess.DEVNULL) as parent:

@@ -57,7 +57,7 @@ def test_crash_keeps_a_prefix_of_whole_unsynced_batches(log):
     assert entries_after_crash(log, surviving=1) == entries(1, 3) + entries(4, 8, 2)
 
 
-def test_close_keeps_unsynced_writes(log):
+def test_closing_the_log_keeps_unsynced_writes(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.close()
     assert log.open().last.index == 7
@@ -70,7 +70,7 @@ def test_crash_reverts_an_unsynced_purge(log):
     assert entries_after_crash(log) == entries(1, 5)
 
 
-def test_copy_of_older_state_is_independent(log):
+def test_write_to_an_older_log_copy_leaves_the_original_unchanged(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.database.sync()
     older_log = MemoryLog(log.database.copy_at(log.database.durable_batch_count - 1))
@@ -80,7 +80,7 @@ def test_copy_of_older_state_is_independent(log):
 
 
 @pytest.mark.parametrize(("when", "last_index"), [(BEFORE, 5), (AFTER, 6)])
-def test_failed_write_may_persist_and_blocks_further_use(log, when, last_index):
+def test_failed_write_may_persist_and_makes_the_log_unusable(log, when, last_index):
     log.database.fail_next_write(when)
     with pytest.raises(DiskFailed):
         log.write([Write(2, 0, entries(6, 6), None)])

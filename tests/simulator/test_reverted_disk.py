@@ -27,7 +27,7 @@ def test_reverted_disk_never_mixes_two_histories():
 
 
 @pytest.mark.parametrize("seed", [9501, 9588])
-def test_node_with_a_new_id_keeps_its_committed_writes(seed):
+def test_reverted_node_keeps_committed_writes_under_its_new_node_id(seed):
     """The reverted node takes a new ID, and then meets a leader of the other history."""
     RevertedDiskSimulation(seed).run()
 

@@ -27,7 +27,7 @@ def test_old_node_exits_if_the_feature_level_rises_early(monkeypatch):
         Simulation(Options(1, 3, 6.0, faults=())).run()
 
 
-def test_level_rises_although_slow_digests_time_out():
+def test_feature_level_rises_although_slow_digests_time_out():
     """With this seed, seven nodes each exceed `snapshot_max_ms` in about half of their digests."""
     options = Options(9222)
     assert choose_settings(options).config.snapshot_max_ms == 1_000

@@ -48,7 +48,7 @@ class FailsAfterCrash(Simulation):
 
 def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", FailsAfterCrash)
-    monkeypatch.setattr("tests.simulator.shrink.BUDGET_S", 1_000)
+    monkeypatch.setattr("tests.simulator.shrink.SHRINK_TIME_LIMIT_S", 1_000)
     monkeypatch.setattr("tests.simulator.faults.fault_kinds_for", lambda nodes: 3 * ("crash", "degrade_network"))
     failure = run_seed(Options(1, 1, 5.0))
     assert isinstance(failure, Failure)

@@ -30,10 +30,10 @@ from tests.simulator.settings import NODES_MAX, Options, choose_settings
 from tests.simulator.simulation import Simulation
 
 ROOT = Path(__file__).parent.parent.parent
-LIMIT_S = 900
+COMMAND_TIMEOUT_S = 900
 """16 seeds take under a minute beside other tests, and five times that beside another simulation."""
 
-pytestmark = pytest.mark.timeout(LIMIT_S)
+pytestmark = pytest.mark.timeout(COMMAND_TIMEOUT_S)
 
 
 def run_command(*arguments, **environment):
@@ -43,12 +43,12 @@ def run_command(*arguments, **environment):
         env={**os.environ, **environment},
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=COMMAND_TIMEOUT_S,
         check=False,
     )
 
 
-def test_first_seeds_pass_and_cover_most_fault_effects():
+def test_first_16_seeds_pass_and_cover_most_fault_effects():
     """A few effects may be missing from 16 seeds by chance. From 100 seeds on, the command requires all of them."""
     result = run_command("--seed", "1", "--seeds", "16")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -80,7 +80,7 @@ def test_trace_is_independent_of_the_hash_seed():
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
-            timeout=LIMIT_S,
+            timeout=COMMAND_TIMEOUT_S,
             check=True,
         )
         outputs.append(result.stdout)
@@ -88,7 +88,7 @@ def test_trace_is_independent_of_the_hash_seed():
     assert any(int(line.split()[2]) for line in outputs[0].splitlines())
 
 
-def test_permission_model_ignores_a_late_duplicate():
+def test_auth_model_ignores_a_late_duplicate_of_a_user_update():
     """A partition delays a duplicate of `user_set` until its session has discarded the result."""
     Simulation(Options(9717, faults=(6, 19))).run()
 
@@ -143,7 +143,7 @@ def test_replay_command_reproduces_the_trace():
 
 
 @pytest.mark.parametrize("nodes", range(1, NODES_MAX + 1))
-def test_coverage_requires_the_effects_possible_at_each_size(nodes):
+def test_coverage_check_requires_fault_effects_possible_at_cluster_size(nodes):
     """Network faults need two nodes, so `--nodes 1` must not require them."""
     effects = Counter({name: 1 for name in REQUIRED_EFFECTS if min_nodes_for(name) <= nodes})
     report = Report(1, nodes, 10.0, 100, 90, 2, 4, effects, "")

@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 from tests.simulator.trace_format import describe_event
 
-LAST_LINES = 60
+RECENT_EVENT_COUNT = 60
 """The number of events printed before a failure."""
 
 
@@ -18,7 +18,7 @@ class Trace:
 
     def __init__(self, echo=None):
         self._digest = blake2b(digest_size=16)
-        self._recent_events = deque(maxlen=LAST_LINES)
+        self._recent_events = deque(maxlen=RECENT_EVENT_COUNT)
         self._echo = echo
 
     def add(self, time, *details, payload=None):

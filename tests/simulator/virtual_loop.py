@@ -15,7 +15,7 @@ from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
-KEEPALIVE_PROBES = 2
+KEEPALIVE_MAX_FAILED_PROBES = 2
 """The number of unanswered TCP keep-alive probes before a connection is closed."""
 
 
@@ -48,17 +48,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._last_descriptor = 0
         self._error = None
 
-    def pause_for(self, delay):
-        """Run no callbacks for `delay` virtual microseconds. Callbacks that become due run afterwards."""
-        self._paused_until = self.schedule.now + delay
+    def pause_for(self, duration_us):
+        """Run no callbacks for `duration_us` virtual microseconds. Callbacks that become due run afterwards."""
+        self._paused_until = self.schedule.now + duration_us
 
-    def move_to(self, schedule):
+    def move_to_schedule(self, schedule):
         """Move the loop and its pending callbacks to another schedule."""
         self.schedule = schedule
         for handle, time in self._pending_handles.items():
             schedule.at(time, self._run, handle)
 
-    async def wait_virtual(self, seconds):
+    async def sleep_virtual_time(self, seconds):
         """Wait for this many virtual seconds."""
         timer = self.create_future()
         self.call_later(seconds, resolve_future, timer)
@@ -151,8 +151,8 @@ class SimulatedLink(link.Link):
     def __init__(self, connections, client_host, loop, endpoint):
         self.endpoint = endpoint
         self._descriptor = loop.new_descriptor()
-        self._wake = partial(loop.notify_readable, self._descriptor)
-        self._connection = connections.open(client_host, endpoint, self._wake)
+        self._wake_reader = partial(loop.notify_readable, self._descriptor)
+        self._connection = connections.open(client_host, endpoint, self._wake_reader)
         self._failed_probes = 0
         """The number of consecutive unanswered probes."""
         self._open = True
@@ -162,10 +162,12 @@ class SimulatedLink(link.Link):
     def _send_keepalive_probe(self):
         """Simulate TCP keep-alive, which closes a connection that stays partitioned."""
         self._failed_probes = self._failed_probes + 1 if self._connection.is_cut else 0
-        if self._failed_probes > KEEPALIVE_PROBES:
-            self._wake()
+        if self._failed_probes > KEEPALIVE_MAX_FAILED_PROBES:
+            self._wake_reader()
         elif self._open:
-            self._schedule.after(link.DEAD_PEER_TIMEOUT_MS // KEEPALIVE_PROBES * MS, self._send_keepalive_probe)
+            self._schedule.after(
+                link.DEAD_PEER_TIMEOUT_MS // KEEPALIVE_MAX_FAILED_PROBES * MS, self._send_keepalive_probe
+            )
 
     @property
     def is_connected(self):
@@ -173,7 +175,7 @@ class SimulatedLink(link.Link):
 
     @property
     def is_lost(self):
-        return self._connection.lost or self._failed_probes > KEEPALIVE_PROBES
+        return self._connection.lost or self._failed_probes > KEEPALIVE_MAX_FAILED_PROBES
 
     def prepare_diagnosis(self):
         """Do nothing, because simulated connections never reject an access key."""

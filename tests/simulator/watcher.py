@@ -35,9 +35,9 @@ from tests.simulator.history import OK, WatchHistory
 from tests.simulator.schedule import MS, SECOND, Schedule
 from tests.simulator.trace import Trace
 
-FROM_PRESENT = "present"
-FROM_LISTING = "listing"
-FROM_PAST = "past"
+START_AT_CURRENT_REVISION = "present"
+START_AFTER_LISTING = "listing"
+START_AT_PAST_REVISION = "past"
 
 START_REQUEST_TIMEOUT_MS = 5_000
 """The timeout of the request that determines a watch's start revision."""
@@ -48,17 +48,17 @@ class WatcherProfile(NamedTuple):
 
     options: WatchOptions
     start_mode: str
-    """`FROM_PRESENT`, `FROM_PAST`, or `FROM_LISTING` for a listing of the first prefix."""
+    """`START_AT_CURRENT_REVISION`, `START_AT_PAST_REVISION`, or `START_AFTER_LISTING` (of the first prefix)."""
     pause_chance: float
     pause_max_s: float
     reopen_chance: float
 
 
-_PREFIXES = (("/k/0",), ("/k/",), ("/k/",), ("",), ("",), ("/ttl/", "/counters/"), ("/k/0", "/ttl/", "/k/"))
+_WATCH_PREFIX_SETS = (("/k/0",), ("/k/",), ("/k/",), ("",), ("",), ("/ttl/", "/counters/"), ("/k/0", "/ttl/", "/k/"))
 
 
 def choose_profile(rng):
-    prefixes = rng.choice(_PREFIXES)
+    prefixes = rng.choice(_WATCH_PREFIX_SETS)
     puts, deletes = rng.choice((*3 * ((True, True),), (True, False), (False, True)))
     options = WatchOptions(
         prefixes,
@@ -68,7 +68,11 @@ def choose_profile(rng):
         deletes=deletes,
         credit_bytes=rng.choice((400, 4_000, WATCH_CREDIT_BYTES)),
     )
-    start_modes = (FROM_PRESENT, FROM_PAST, FROM_LISTING) if len(prefixes) == 1 else (FROM_PRESENT, FROM_PAST)
+    start_modes = (
+        (START_AT_CURRENT_REVISION, START_AT_PAST_REVISION, START_AFTER_LISTING)
+        if len(prefixes) == 1
+        else (START_AT_CURRENT_REVISION, START_AT_PAST_REVISION)
+    )
     return WatcherProfile(
         options,
         rng.choice(start_modes),
@@ -109,25 +113,25 @@ class Watcher:
         """The request ID of the current subscription."""
         self._timer_generation = 0
         self._paused = False
-        self._is_healed = False
+        self._have_faults_ended = False
 
     def start(self):
         """Open the first watch, according to the profile's start mode."""
-        if self._profile.start_mode == FROM_PAST:
+        if self._profile.start_mode == START_AT_PAST_REVISION:
             self._open_watch(1)
         else:
             self._request_start_revision(self._profile.start_mode)
 
     def heal(self):
         """Stop pausing and reopening the watch."""
-        self._is_healed = True
+        self._have_faults_ended = True
         if self._paused:
             self._resume(self._timer_generation)
 
     # ---------------------------------------------------------------- start revision
 
     def _request_start_revision(self, start_mode):
-        if start_mode == FROM_LISTING:
+        if start_mode == START_AFTER_LISTING:
             limit = self._rng.choice((None, 1, 3))
             self.client.list_prefix(self._profile.options.prefixes[0], limit, None, START_REQUEST_TIMEOUT_MS)
         else:
@@ -136,7 +140,7 @@ class Watcher:
     def on_complete(self, operation):
         """Open the watch after the revision that the completed request returned, or retry a failed request."""
         if operation.outcome != OK:
-            start_mode = FROM_LISTING if operation.kind == "range" else FROM_PRESENT
+            start_mode = START_AFTER_LISTING if operation.kind == "range" else START_AT_CURRENT_REVISION
             self._env.schedule.after(100 * MS, self._request_start_revision, start_mode)
         elif operation.kind == "range":
             if not self.client.list_next_page(START_REQUEST_TIMEOUT_MS):
@@ -150,7 +154,7 @@ class Watcher:
         cluster_id = 0 if session.token is None else session.token[0]
         self._stream = WatchProtocol(session, RAW, self._profile.options, revision, cluster_id, self._now_ms())
         self._env.trace.add(self._env.schedule.now, "watch", self.client.number, revision)
-        self._advance()
+        self._advance_watch()
 
     # ---------------------------------------------------------------- one watch
 
@@ -159,18 +163,18 @@ class Watcher:
 
     def _wake(self):
         if not self._paused:
-            self._advance()
+            self._advance_watch()
 
-    def _on_timer(self, generation):
-        if generation == self._timer_generation and not self._paused:
-            self._advance()
+    def _on_timer(self, timer_generation):
+        if timer_generation == self._timer_generation and not self._paused:
+            self._advance_watch()
 
     def _schedule_wakeup(self, until_ms):
         schedule = self._env.schedule
         self._timer_generation += 1
         schedule.at(max(round(until_ms * MS) + 1, schedule.now), self._on_timer, self._timer_generation)
 
-    def _advance(self):
+    def _advance_watch(self):
         while (stream := self._stream) is not None and not self._paused:
             if stream.ready_revisions:
                 self._deliver_revision(stream)
@@ -183,7 +187,7 @@ class Watcher:
 
     def _deliver_revision(self, stream):
         change = stream.pop_revision()
-        self._send_due(stream)
+        self._send_due_requests(stream)
         watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in change.raw_events])
         self._env.report_fact(WatchEventsDelivered(watch, change.revision, events))
         self._env.trace.add(self._env.schedule.now, "events", self.client.number, change.revision, len(events))
@@ -191,7 +195,7 @@ class Watcher:
         watch.revision = change.revision
         self.client.application.observe_revision(change.revision)
         self.counts["watch_events"] += len(events)
-        if not self._is_healed:
+        if not self._have_faults_ended:
             self._maybe_pause_or_reopen()
 
     def _maybe_pause_or_reopen(self):
@@ -207,10 +211,10 @@ class Watcher:
             self._close()
             schedule.after(self._rng.randrange(SECOND), self._open_watch, self.watches[-1].revision + 1)
 
-    def _resume(self, generation):
-        if self._paused and generation == self._timer_generation:
+    def _resume(self, timer_generation):
+        if self._paused and timer_generation == self._timer_generation:
             self._paused = False
-            self._advance()
+            self._advance_watch()
 
     def _close(self):
         connection, stream = self._connection, self._stream
@@ -229,7 +233,9 @@ class Watcher:
         self._drop_connection()
         self._stream = None
         # Several prefixes cannot be listed in one request, so such a watch restarts at the current revision.
-        self._request_start_revision(FROM_LISTING if len(self._profile.options.prefixes) == 1 else FROM_PRESENT)
+        self._request_start_revision(
+            START_AFTER_LISTING if len(self._profile.options.prefixes) == 1 else START_AT_CURRENT_REVISION
+        )
 
     def _record_progress(self, stream):
         """Record the watch's progress. All received events have been delivered at this point."""
@@ -287,9 +293,9 @@ class Watcher:
         """Receive frames, send due messages and detect a dead node. Returns False if the watcher must wait."""
         connection = self._connection
         is_lost = connection.lost
-        self._drain(stream, connection)
+        self._drain_inbox(stream, connection)
         now = self._now_ms()
-        if stream.connected and (is_lost or stream.has_timed_out(now) or not self._send_due(stream)):
+        if stream.connected and (is_lost or stream.has_timed_out(now) or not self._send_due_requests(stream)):
             self.counts["watches_timed_out"] += not is_lost and stream.has_timed_out(now)
             stream.on_disconnect(now)
         if stream.ready_revisions or stream.error is not None or not stream.connected:
@@ -298,7 +304,7 @@ class Watcher:
         self._schedule_wakeup(stream.next_timer_at())
         return False
 
-    def _drain(self, stream, connection):
+    def _drain_inbox(self, stream, connection):
         """Receive messages one at a time, until a revision is ready for delivery."""
         while not stream.ready_revisions and stream.connected and stream.error is None:
             if not connection.inbox:
@@ -313,7 +319,7 @@ class Watcher:
             except codec.Malformed:
                 stream.on_disconnect(self._now_ms())
 
-    def _send_due(self, stream):
+    def _send_due_requests(self, stream):
         connection = self._connection
         if connection is None or not stream.connected:
             return True

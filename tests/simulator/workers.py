@@ -19,18 +19,18 @@ from tests.simulator.run import Failure, InsufficientCoverage, Report, check_cov
 from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure
 
-WORKERS = 2
+WORKER_COUNT = 2
 PROGRESS_INTERVAL_S = 10.0
-COVERAGE_SEEDS = 100
+COVERAGE_CHECK_MIN_SEEDS = 100
 """From this many seeds on, every kind of fault must have had an effect."""
 
 
 class Campaign(NamedTuple):
-    """`seed_count` consecutive seeds, to be run for at most `limit_s` real seconds (0: no limit)."""
+    """`seed_count` consecutive seeds, to be run for at most `time_limit_s` real seconds (0: no limit)."""
 
     first_seed: int
     seed_count: int
-    limit_s: float
+    time_limit_s: float
     nodes: int
     seconds: float
     keep_going: bool
@@ -39,9 +39,9 @@ class Campaign(NamedTuple):
 def run_worker(campaign, parent_pid):
     """Run this worker's share of the seeds, and print one JSON line for each. Returns the exit code."""
     die_with_parent(parent_pid)
-    deadline = time.monotonic() + campaign.limit_s if campaign.limit_s else None
+    deadline = time.monotonic() + campaign.time_limit_s if campaign.time_limit_s else None
     exit_code = 0
-    for seed in range(campaign.first_seed, campaign.first_seed + campaign.seed_count, WORKERS):
+    for seed in range(campaign.first_seed, campaign.first_seed + campaign.seed_count, WORKER_COUNT):
         if deadline is not None and time.monotonic() >= deadline:
             break
         result = run_seed(Options(seed, campaign.nodes, campaign.seconds))
@@ -59,7 +59,7 @@ def run_campaign(campaign):
     """Run all seeds in worker processes, and print the totals. Returns the exit code."""
     totals = _Totals(campaign)
     signal.signal(signal.SIGTERM, _exit_on_signal)
-    workers = [_start_worker(campaign, worker_index) for worker_index in range(min(WORKERS, campaign.seed_count))]
+    workers = [_start_worker(campaign, worker_index) for worker_index in range(min(WORKER_COUNT, campaign.seed_count))]
     try:
         _collect_results(totals, workers)
     except KeyboardInterrupt:
@@ -79,7 +79,7 @@ def run_campaign(campaign):
             else "FAILED: a worker exited early, see above"
         )
         return 1
-    if len(totals.reports) >= COVERAGE_SEEDS:
+    if len(totals.reports) >= COVERAGE_CHECK_MIN_SEEDS:
         try:
             check_coverage(totals.reports)
         except InsufficientCoverage as error:
@@ -107,12 +107,12 @@ class _Totals:
         campaign, reports = self.campaign, self.reports
         elapsed_s = max(time.monotonic() - self._started_at, 1e-9)
         virtual_s = sum(report.virtual_s for report in reports)
-        total_text = f" of {campaign.seed_count}" if not campaign.limit_s else ""
+        total_text = f" of {campaign.seed_count}" if not campaign.time_limit_s else ""
         return (
             f"{len(reports)}{total_text} seeds from {campaign.first_seed} in {elapsed_s / 60:.1f} min, "
             f"{len(reports) / elapsed_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours "
             f"({virtual_s / elapsed_s:.0f} times "
-            f"real time), {sum(report.succeeded for report in reports)} of "
+            f"real time), {sum(report.succeeded_operations for report in reports)} of "
             f"{sum(report.operations for report in reports)} operations succeeded, "
             f"{sum(report.elections for report in reports)} elections, "
             f"{sum(report.faults for report in reports)} faults, "
@@ -127,13 +127,13 @@ def _collect_results(totals, workers):
         for worker in workers:
             selector.register(worker.stdout, selectors.EVENT_READ, worker)
         while selector.get_map():
-            for key, _ in selector.select():
-                line = key.fileobj.readline()
+            for selector_key, _ in selector.select():
+                line = selector_key.fileobj.readline()
                 if line:
                     _record_result(totals, json.loads(line))
                     continue
-                selector.unregister(key.fileobj)
-                if key.data.wait() and not totals.campaign.keep_going:
+                selector.unregister(selector_key.fileobj)
+                if selector_key.data.wait() and not totals.campaign.keep_going:
                     return
             if time.monotonic() - last_progress_at > PROGRESS_INTERVAL_S:
                 last_progress_at = time.monotonic()
@@ -152,7 +152,7 @@ def _start_worker(campaign, worker_index):
     arguments = [
         f"--seed={campaign.first_seed + worker_index}",
         f"--seeds={campaign.seed_count - worker_index}",
-        f"--minutes={campaign.limit_s / 60}",
+        f"--minutes={campaign.time_limit_s / 60}",
         f"--nodes={campaign.nodes}",
         f"--seconds={campaign.seconds}",
         f"--worker-of={os.getpid()}",

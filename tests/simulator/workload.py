@@ -14,7 +14,7 @@ from danube_raft.wire.client import LINEARIZABLE, STALE
 from tests.simulator.history import OK
 from tests.simulator.schedule import MS, SECOND
 
-COUNTER = "ids"
+ID_COUNTER_NAME = "ids"
 TTL_MAX_MS = 3_000
 
 _OPERATION_WEIGHTS = (
@@ -39,14 +39,14 @@ class Workload:
         self._cleared_ttl_keys = {}
         """By client: the (key, value, TTL) with which its key was written before the TTL was cleared."""
         self._timer_generations = {}
-        self._pending_read_backs = set()
+        self._clients_with_pending_read_back = set()
         """The clients that have just renewed their TTL key, and read it next."""
         self._write_count = 0
         self._running = True
 
     def add_client(self, client):
         self._clients[client.number] = client
-        self._schedule_action(client, self._draw_pause_us(), self._send_next)
+        self._schedule_action(client, self._draw_pause_us(), self._send_next_request)
 
     def add_sessionless_client(self, client):
         """Add a client that only puts keys, without a session."""
@@ -70,21 +70,21 @@ class Workload:
         self._record_result(client, operation)
         if not self._running:
             return
-        if client.number in self._pending_read_backs:
-            self._pending_read_backs.remove(client.number)
+        if client.number in self._clients_with_pending_read_back:
+            self._clients_with_pending_read_back.remove(client.number)
             self._schedule_action(client, self._rng.randrange(100, 5 * MS), self._read_back_ttl_key)
         elif operation.kind == "range" and operation.outcome == OK and operation.result[1] is not None:
             self._schedule_action(client, self._draw_pause_us() // 4, self._list_next_page)
         else:
-            self._schedule_action(client, self._draw_pause_us(), self._send_next)
+            self._schedule_action(client, self._draw_pause_us(), self._send_next_request)
 
-    def _schedule_action(self, client, delay, action):
-        generation = self._timer_generations[client.number] = self._timer_generations.get(client.number, 0) + 1
-        self._schedule.after(delay, self._run_action, client, generation, action)
+    def _schedule_action(self, client, delay_us, action):
+        timer_generation = self._timer_generations[client.number] = self._timer_generations.get(client.number, 0) + 1
+        self._schedule.after(delay_us, self._run_action, client, timer_generation, action)
 
-    def _run_action(self, client, generation, action):
+    def _run_action(self, client, timer_generation, action):
         # A client that has become busy schedules its next action when its operation completes.
-        if self._running and not client.is_busy and self._timer_generations[client.number] == generation:
+        if self._running and not client.is_busy and self._timer_generations[client.number] == timer_generation:
             action(client)
 
     def _draw_pause_us(self):
@@ -112,34 +112,34 @@ class Workload:
 
     # ---------------------------------------------------------------- the next operation
 
-    def _send_next(self, client):
-        names = [name for name, _ in _OPERATION_WEIGHTS]
-        name = self._rng.choices(names, [weight for _, weight in _OPERATION_WEIGHTS])[0]
+    def _send_next_request(self, client):
+        operation_names = [operation_name for operation_name, _ in _OPERATION_WEIGHTS]
+        operation_name = self._rng.choices(operation_names, [weight for _, weight in _OPERATION_WEIGHTS])[0]
         key = self._rng.choice(self.keys)
         timeout_ms = self._rng.choice((300, 1_000, 5_000, 5_000))
-        if name == "put":
+        if operation_name == "put":
             client.invoke("put", (key, self.unique_value(client)), None, timeout_ms)
-        elif name == "delete":
+        elif operation_name == "delete":
             client.invoke("delete", (key,), None, timeout_ms)
-        elif name == "allocate":
-            client.invoke("allocate_id", (COUNTER, self._rng.randrange(1, 4)), None, timeout_ms)
-        elif name == "delete prefix":
+        elif operation_name == "allocate":
+            client.invoke("allocate_id", (ID_COUNTER_NAME, self._rng.randrange(1, 4)), None, timeout_ms)
+        elif operation_name == "delete prefix":
             client.invoke("delete_prefix", (self._rng.choice((key, "/k/")),), None, timeout_ms)
-        elif name == "create":
+        elif operation_name == "create":
             client.invoke("compare_and_swap", (key, None, self.unique_value(client)), None, timeout_ms)
-        elif name == "list":
+        elif operation_name == "list":
             self._list_first_page(client, timeout_ms)
-        elif name == "swap":
+        elif operation_name == "swap":
             self._swap(client, key, timeout_ms)
-        elif name == "ttl":
+        elif operation_name == "ttl":
             self._use_ttl_key(client, timeout_ms)
-        elif name == "past":
+        elif operation_name == "past":
             self._read_past_revision(client, key, timeout_ms)
         else:
             consistency = None
-            if name == "get linearizable":
+            if operation_name == "get linearizable":
                 consistency = LINEARIZABLE
-            elif name == "get stale":
+            elif operation_name == "get stale":
                 consistency = STALE
             # Sometimes read from a random node, which may lag behind what this client has seen.
             endpoint_index = self._rng.randrange(client.endpoint_count) if self._rng.random() < 0.4 else None
@@ -179,19 +179,19 @@ class Workload:
 
     def _renew_ttl(self, client, ttl_args):
         if self._running and not client.is_busy and self._ttl_keys.get(client.number) == ttl_args:
-            self._pending_read_backs.add(client.number)
+            self._clients_with_pending_read_back.add(client.number)
             client.invoke("put_with_ttl", ttl_args, None, 1_000)
 
     def _read_back_ttl_key(self, client):
         if client.number in self._ttl_keys:
             client.invoke("get", (self._ttl_keys[client.number][0],), LINEARIZABLE, 1_000)
         else:
-            self._send_next(client)
+            self._send_next_request(client)
 
     def _use_ttl_key(self, client, timeout_ms):
         ttl_args = self._ttl_keys.get(client.number)
         if client.number in self._cleared_ttl_keys:
-            self._use_cleared_key(client, timeout_ms)
+            self._use_key_with_cleared_ttl(client, timeout_ms)
             return
         if ttl_args is None:
             value = self.unique_value(client)
@@ -213,25 +213,25 @@ class Workload:
     def _clear_ttl_or_delete(self, client, ttl_args, timeout_ms):
         """Clear the key's TTL, or delete the key while its TTL is active."""
         key, value, _ = self._ttl_keys.pop(client.number)
-        roll = self._rng.random()
-        if roll < 0.2:
+        random_fraction = self._rng.random()
+        if random_fraction < 0.2:
             client.invoke("delete", (key,), None, timeout_ms)
             return
         self._cleared_ttl_keys[client.number] = ttl_args
-        if roll < 0.6:
+        if random_fraction < 0.6:
             client.invoke("put", (key, self.unique_value(client)), None, timeout_ms)
         else:
             client.invoke("compare_and_swap", (key, value, self.unique_value(client)), None, timeout_ms)
 
-    def _use_cleared_key(self, client, timeout_ms):
+    def _use_key_with_cleared_ttl(self, client, timeout_ms):
         """Read the key whose TTL was cleared, grant it a TTL again, or delete it."""
         key, _, ttl_ms = self._cleared_ttl_keys[client.number]
-        roll = self._rng.random()
-        if roll < 0.6:
-            client.invoke("get", (key,), None if roll < 0.3 else LINEARIZABLE, timeout_ms)
+        random_fraction = self._rng.random()
+        if random_fraction < 0.6:
+            client.invoke("get", (key,), None if random_fraction < 0.3 else LINEARIZABLE, timeout_ms)
             return
         del self._cleared_ttl_keys[client.number]
-        if roll < 0.8:
+        if random_fraction < 0.8:
             client.invoke("delete", (key,), None, timeout_ms)
         else:
             ttl_args = self._ttl_keys[client.number] = (key, self.unique_value(client), ttl_ms)

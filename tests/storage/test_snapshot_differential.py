@@ -190,14 +190,14 @@ def test_injected_failure_happens_once(memory_dir, operation, when):
 
 
 def test_injected_failure_waits_for_given_call_count(memory_dir):
-    memory_dir.fail_next(READ, successes_first=2)
+    memory_dir.fail_next(READ, successes_before_failure=2)
     write_snapshot(memory_dir)
     assert memory_dir.armed_operations == {READ}
-    memory_dir.raise_if_armed(READ)
-    memory_dir.raise_if_armed(READ)
+    memory_dir.raise_if_failure_armed(READ)
+    memory_dir.raise_if_failure_armed(READ)
     with pytest.raises(OSError, match="Input/output"):
-        memory_dir.raise_if_armed(READ)
-    memory_dir.raise_if_armed(READ)
+        memory_dir.raise_if_failure_armed(READ)
+    memory_dir.raise_if_failure_armed(READ)
     assert memory_dir.injected_failures == {READ: 1}
     assert not memory_dir.armed_operations
 

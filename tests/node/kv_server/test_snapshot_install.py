@@ -71,7 +71,7 @@ def test_read_error_during_install_is_not_treated_as_corruption():
     meta = writer.commit()
     files = SnapshotFiles(store, Counter())
     for successful_reads in range(3):
-        directory.fail_next(READ, successes_first=successful_reads)
+        directory.fail_next(READ, successes_before_failure=successful_reads)
         with pytest.raises(DiskFailed):
             files.install(meta.index, meta.term)
     assert not directory.armed_operations

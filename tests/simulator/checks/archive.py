@@ -15,16 +15,16 @@ _mod_revision = itemgetter(MOD_REVISION)
 
 def _to_client_form(event):
     """A counter's mark is stored with an empty value, and must be served as JSON."""
-    is_mark = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
-    return (event[KEY], b"{}", *event[2:]) if is_mark else event
+    is_counter_marker = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
+    return (event[KEY], b"{}", *event[2:]) if is_counter_marker else event
 
 
-class Archive:
+class EventArchive:
     """All events in revision order, and all compactions. Attach it to a history before the first change."""
 
     def __init__(self):
         self.events = []
-        self.compactions = []
+        self.compaction_revisions = []
         """Every revision that the store was compacted to, in order."""
         self._events_by_key = {}
         self._history = History()
@@ -36,9 +36,9 @@ class Archive:
     def attach(self, history):
         """Collect this history's events before each compaction discards them."""
         self._history = history
-        history.before_compaction = lambda _revision: self.collect()
+        history.before_compaction = lambda _revision: self.collect_new_events()
 
-    def collect(self, _compacted=0):
+    def collect_new_events(self, _compaction_revision=0):
         """Copy the new events from the history."""
         last_revision = self.events[-1][MOD_REVISION] if self.events else 0
         new_events = list(map(_to_client_form, self._history.events[self._history.event_position(last_revision + 1) :]))
@@ -48,7 +48,7 @@ class Archive:
 
     def record_compaction(self, revision):
         """The store was compacted to `revision`."""
-        self.compactions.append(revision)
+        self.compaction_revisions.append(revision)
 
     def record_at(self, key, revision):
         """The record of `key` at any revision, or None if the key did not exist."""
@@ -72,5 +72,5 @@ class Archive:
         return self.events[bisect_left(self.events, revision, key=_mod_revision) :]
 
     def events_at(self, revision):
-        start = bisect_left(self.events, revision, key=_mod_revision)
-        return self.events[start : bisect_right(self.events, revision, key=_mod_revision)]
+        start_position = bisect_left(self.events, revision, key=_mod_revision)
+        return self.events[start_position : bisect_right(self.events, revision, key=_mod_revision)]

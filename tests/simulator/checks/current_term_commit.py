@@ -9,7 +9,7 @@ from danube_raft.wire import peer
 from tests.simulator.checks.facts import MessageSent, RoleReported, Violation
 
 
-class CurrentTermCommit:
+class CurrentTermCommitCheck:
     """Records the highest commit index that any node has reported."""
 
     fact_types = (MessageSent, RoleReported)

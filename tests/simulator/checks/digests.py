@@ -22,8 +22,8 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.checks.reference import ReferenceState
 
-REPORT_COMMAND = "digest_report"
-_REPORT_COMMAND_BYTES = REPORT_COMMAND.encode()
+DIGEST_REPORT_COMMAND = "digest_report"
+_ENCODED_REPORT_COMMAND = DIGEST_REPORT_COMMAND.encode()
 
 
 def snapshot_hash(machine):
@@ -34,13 +34,13 @@ def snapshot_hash(machine):
     return hasher.hexdigest()
 
 
-def reports_in(entry):
+def digest_reports_in(entry):
     """(index, report) of each report in an entry."""
     # Few entries contain a report, so search the bytes before decoding.
-    if entry.kind != KIND_BATCH or _REPORT_COMMAND_BYTES not in entry.payload:
+    if entry.kind != KIND_BATCH or _ENCODED_REPORT_COMMAND not in entry.payload:
         return
     for command in unpack_batch(entry.payload):
-        if command is not None and command[NAME] == REPORT_COMMAND:
+        if command is not None and command[NAME] == DIGEST_REPORT_COMMAND:
             index, version, sha256, _ = command[ARGUMENTS:]
             yield index, Report(version, sha256)
 
@@ -52,20 +52,20 @@ class DigestAgreement:
 
     def __init__(self, view):
         self._view = view
-        self._reference = ReferenceState(view.committed, snapshot_hash)
+        self._reference_state = ReferenceState(view.committed, snapshot_hash)
         self._reports_by_index = {}
         self._last_checked_index = 0
         self._boot_epochs = {}
-        self._wrong_report_epochs = {}
+        self._wrong_report_boot_epochs = {}
         """By index and node: the boot epoch in which the node reported a wrong digest."""
-        self._exposed_at_index = {}
+        self._divergence_index_by_node = {}
         """By node: the entry that exposes its state as diverged, if the node reported its hash in this boot."""
         self.nodes_without_state = set()
         """Nodes that have discarded a diverged state and have not loaded another yet."""
-        self.replaced_count = 0
+        self.replaced_state_count = 0
 
     @property
-    def compared_count(self):
+    def compared_digest_count(self):
         return sum(len(reports) > 1 for reports in self._reports_by_index.values())
 
     @property
@@ -83,14 +83,14 @@ class DigestAgreement:
                     self._last_checked_index = entry.index
                     self._check_reports(entry)
         elif isinstance(fact, EntriesApplied):
-            if fact.last_index >= self._exposed_at_index.get(fact.node, fact.last_index + 1):
+            if fact.last_index >= self._divergence_index_by_node.get(fact.node, fact.last_index + 1):
                 raise Violation(
-                    f"node {fact.node} continues after entry {self._exposed_at_index[fact.node]}, which shows that "
-                    "its state is wrong"
+                    f"node {fact.node} continues after entry {self._divergence_index_by_node[fact.node]}, which "
+                    "shows that its state is wrong"
                 )
         elif isinstance(fact, NodeBooted):
             self._boot_epochs[fact.node] = fact.boot_epoch
-            self._exposed_at_index.pop(fact.node, None)
+            self._divergence_index_by_node.pop(fact.node, None)
         elif isinstance(fact, StateDiscarded):
             if fact.node not in self._view.corrupted_nodes:
                 raise Violation(f"node {fact.node} discards a correct state")
@@ -100,24 +100,24 @@ class DigestAgreement:
             if fact.node in self._view.corrupted_nodes:
                 raise Violation(f"node {fact.node} reloads the diverged state that it discarded")
             self.nodes_without_state.discard(fact.node)
-            self.replaced_count += 1
+            self.replaced_state_count += 1
 
     def _check_reports(self, entry):
         node, boot_epoch, _ = entry.origin
-        for index, report in reports_in(entry):
+        for index, report in digest_reports_in(entry):
             if index >= entry.index:
                 raise Violation(f"node {node} reports a digest of {index} in entry {entry.index}")
             reports = self._reports_by_index.setdefault(index, {})
             if reports.setdefault(node, report) != report:
                 raise Violation(f"node {node} reports two digests of {index}")
-            expected = Report(FORMAT, bytes.fromhex(self._reference.digest_at(index)))
-            if report != expected:
+            expected_report = Report(FORMAT, bytes.fromhex(self._reference_state.digest_at(index)))
+            if report != expected_report:
                 if node not in self._view.corrupted_nodes:
                     raise Violation(f"node {node} reports a digest of {index} that does not match the log")
-                self._wrong_report_epochs[index, node] = boot_epoch
+                self._wrong_report_boot_epochs[index, node] = boot_epoch
             voters = self._view.voters
-            agreeing_voters = sum(reports.get(voter) == expected for voter in voters)
-            if agreeing_voters > len(voters) // 2:
+            agreeing_voter_count = sum(reports.get(voter) == expected_report for voter in voters)
+            if agreeing_voter_count > len(voters) // 2:
                 for reporter in reports:
-                    if self._wrong_report_epochs.get((index, reporter)) == self._boot_epochs.get(reporter, 0):
-                        self._exposed_at_index.setdefault(reporter, entry.index)
+                    if self._wrong_report_boot_epochs.get((index, reporter)) == self._boot_epochs.get(reporter, 0):
+                        self._divergence_index_by_node.setdefault(reporter, entry.index)

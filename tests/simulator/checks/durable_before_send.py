@@ -20,14 +20,14 @@ class DurableBeforeSend:
 
     def __init__(self, view):
         self._view = view
-        self._votes = set()
+        self._durable_votes = set()
         """(node, term, vote) of every vote that was ever durable, because the voter may be in a newer term by now."""
 
     def observe(self, fact):
         """The state that the message asserts is durable."""
         if isinstance(fact, WriteSynced):
             if fact.write.hard_state is not None:
-                self._votes.add((fact.node, *fact.write.hard_state))
+                self._durable_votes.add((fact.node, *fact.write.hard_state))
             return
         header, message = fact
         replica = self._view.replicas[header.sender]
@@ -46,7 +46,7 @@ class DurableBeforeSend:
 
     def _check_vote_is_durable(self, replica, header, candidate):
         hard_state = replica.hard_state
-        if (header.sender, header.term, candidate) not in self._votes:
+        if (header.sender, header.term, candidate) not in self._durable_votes:
             raise Violation(f"sent a vote that is not durable: {header} for {candidate}, on disk is {hard_state}")
 
     def _check_entry_is_durable(self, replica, header, index):

@@ -15,22 +15,22 @@ class ElectionQuorum:
 
     def __init__(self, view):
         self._view = view
-        self._voters = {}
+        self._voters_by_election = {}
         self._checked_elections = set()
         """(term, leader) of each election already checked. The leader's voters may change later."""
 
     def observe(self, fact):
         """The leader of a term was elected in that term."""
         if isinstance(fact, WriteSynced):
-            state = fact.write.hard_state
-            if state is not None and state.vote:
-                self._voters.setdefault((state.term, state.vote), set()).add(fact.node)
+            hard_state = fact.write.hard_state
+            if hard_state is not None and hard_state.vote:
+                self._voters_by_election.setdefault((hard_state.term, hard_state.vote), set()).add(fact.node)
         elif isinstance(fact, RoleReported) and fact.role.role == "leader":
             election = (fact.role.term, fact.node)
             if election in self._checked_elections:
                 return
             self._checked_elections.add(election)
-            votes = self._voters.get(election, set())
+            votes = self._voters_by_election.get(election, set())
             _, voter_set = self._view.configurations.newest(self._view.replicas[fact.node].log)
             if not voter_set.is_quorum(votes):
                 raise Violation(

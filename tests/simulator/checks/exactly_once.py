@@ -23,7 +23,7 @@ from tests.simulator.async_store_workload import ASYNC_STORE_PREFIX
 from tests.simulator.checks.facts import Violation
 from tests.simulator.feature_level_workload import NESTED_TXN_PREFIX
 from tests.simulator.history import OK, REJECTED
-from tests.simulator.login_workload import GUARDED_PREFIX, USERS
+from tests.simulator.login_workload import AUTH_PROTECTED_PREFIX, USERS
 from tests.simulator.revocation_workload import REVOKED_USER
 
 IGNORED_PREFIXES = (
@@ -32,7 +32,7 @@ IGNORED_PREFIXES = (
     *(USER_COPIES_PREFIX + name for name in (REVOKED_USER, *USERS)),
     ASYNC_STORE_PREFIX,
     NESTED_TXN_PREFIX,
-    GUARDED_PREFIX,
+    AUTH_PROTECTED_PREFIX,
 )
 """Keys that the store itself writes, and keys that other checks cover."""
 _VALUE_ARGUMENT_INDEX = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
@@ -47,8 +47,8 @@ def check_exactly_once(operations, events):
     max_writes = Counter()
     for operation in operations:
         if operation.kind == "lock":
-            name, lease, _, value = operation.args
-            max_writes[f"{name}/{lease}", value] += operation.attempts
+            lock_name, lease, _, value = operation.args
+            max_writes[f"{lock_name}/{lease}", value] += operation.attempts
             continue
         for step in operation.steps:
             if step[0] == "put":
@@ -61,7 +61,7 @@ def check_exactly_once(operations, events):
         key_and_value = (operation.args[0], operation.args[value_index])
         is_renewal = operation.kind == "put_with_ttl" and operation.outcome == OK and operation.result[3]
         max_writes[key_and_value] += operation.outcome != REJECTED and not is_renewal
-        _check_acknowledged(operation, write_revisions.get(key_and_value, []))
+        _check_acknowledged_write(operation, write_revisions.get(key_and_value, []))
     for key_and_value, revisions in write_revisions.items():
         if not max_writes[key_and_value]:
             raise Violation(f"a stored value that no client wrote: {key_and_value}")
@@ -72,7 +72,7 @@ def check_exactly_once(operations, events):
     _check_counters(operations, events)
 
 
-def _check_acknowledged(operation, revisions):
+def _check_acknowledged_write(operation, revisions):
     if operation.outcome != OK:
         return
     if operation.kind == "compare_and_swap":

@@ -18,12 +18,17 @@ from tests.simulator.checks.facts import (
     StartedReadOnly,
     Violation,
 )
-from tests.simulator.settings import FEATURE_CLIENT_COUNT, FIRST_FEATURE_CLIENT, KEY_OWNER_COUNT, REVOKING_ADMIN
+from tests.simulator.settings import (
+    FEATURE_CLIENT_COUNT,
+    FIRST_FEATURE_CLIENT_NUMBER,
+    KEY_OWNER_COUNT,
+    REVOKING_ADMIN_NUMBER,
+)
 
 ALLOWED_ERRORS = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
 AUTH_ERRORS = {"PermissionDenied", "Unauthenticated"}
 """Permitted for clients whose permissions are revoked."""
-GROWING_OPERATIONS = (
+SPACE_CONSUMING_OPERATIONS = (
     "put",
     "put_with_ttl",
     "compare_and_swap",
@@ -35,7 +40,8 @@ GROWING_OPERATIONS = (
 )
 """Operations that a node may reject when its disk is nearly full."""
 WRITE_OPERATIONS = (
-    *GROWING_OPERATIONS, "delete", "delete_prefix", "user_set", "user_key_remove", "lease_keep_alive", "lease_revoke",
+    *SPACE_CONSUMING_OPERATIONS, "delete", "delete_prefix", "user_set", "user_key_remove", "lease_keep_alive",
+    "lease_revoke",
 )  # fmt: skip
 """Operations that a node rejects if it started on a full disk."""
 
@@ -46,33 +52,38 @@ class ExpectedErrors:
     fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, StartedReadOnly)
 
     def __init__(self, _view):
-        self._no_space_operations = set()
+        self._operations_allowed_no_space_error = set()
 
     def observe(self, fact):
         if isinstance(fact, AlarmActivated):
-            self._no_space_operations.update((*GROWING_OPERATIONS, "user_set"))
+            self._operations_allowed_no_space_error.update((*SPACE_CONSUMING_OPERATIONS, "user_set"))
             return
         if isinstance(fact, LowSpaceDetected):
-            self._no_space_operations.update(GROWING_OPERATIONS)
+            self._operations_allowed_no_space_error.update(SPACE_CONSUMING_OPERATIONS)
             return
         if isinstance(fact, StartedReadOnly):
-            self._no_space_operations.update(WRITE_OPERATIONS)
+            self._operations_allowed_no_space_error.update(WRITE_OPERATIONS)
             return
         operation = fact.operation
         error_name = operation.error.partition(":")[0]
-        is_feature_client = FIRST_FEATURE_CLIENT <= operation.client < FIRST_FEATURE_CLIENT + FEATURE_CLIENT_COUNT
+        is_feature_level_client = (
+            FIRST_FEATURE_CLIENT_NUMBER <= operation.client < FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT
+        )
         if error_name == "Compacted" and operation.requested_revision is not None:
             return
-        if error_name == "NoSpace" and operation.kind in self._no_space_operations:
+        if error_name == "NoSpace" and operation.kind in self._operations_allowed_no_space_error:
             return
-        if error_name in AUTH_ERRORS and REVOKING_ADMIN < operation.client <= REVOKING_ADMIN + KEY_OWNER_COUNT:
+        if (
+            error_name in AUTH_ERRORS
+            and REVOKING_ADMIN_NUMBER < operation.client <= REVOKING_ADMIN_NUMBER + KEY_OWNER_COUNT
+        ):
             return
         if error_name == "LeaseNotFound" and operation.kind in LEASE_OPERATIONS:
             return
         if error_name == "InvalidArgument" and operation.kind == "user_key_add":
             # The key's owner has already been given this key.
             return
-        if error_name == "ProtocolVersion" and is_feature_client:
+        if error_name == "ProtocolVersion" and is_feature_level_client:
             return
         if error_name and error_name not in ALLOWED_ERRORS:
             raise Violation(f"a client received an unexpected error: {operation}")

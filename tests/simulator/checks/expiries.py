@@ -15,11 +15,11 @@ from tests.simulator.checks.facts import EntriesDelivered, Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS
 
-ROUNDING_US = 2 * MS
+CLOCK_ROUNDING_US = 2 * MS
 """The rounding error of two clock readings in whole milliseconds."""
 
 
-class DeliveryTimes:
+class EntryDeliveryTimes:
     """Records in `by_index[index]` when each entry was first delivered to a state machine, in virtual microseconds."""
 
     fact_types = (EntriesDelivered,)
@@ -32,22 +32,22 @@ class DeliveryTimes:
         self.by_index += [self._now()] * (fact.entries[-1].index + 1 - len(self.by_index))
 
 
-def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
+def check_expiries(operations, archive, revision_by_index, commit_time_by_index, drift_ppm):
     """Returns the number of expiries checked.
 
-    `revisions[i]` is the store's revision after entry i is applied. `committed_at[i]` is the virtual time at which
-    entry i was first delivered to a state machine.
+    `revision_by_index[i]` is the store's revision after entry i is applied. `commit_time_by_index[i]` is the
+    virtual time at which entry i was first delivered to a state machine.
     """
     drift_factor = 1 - drift_ppm / 1_000_000
     # If a client deleted the key, or may have, its removal is not necessarily an expiry.
     deleted_keys = {operation.key for operation in operations if operation.kind == "delete"}
     deleted_prefixes = tuple(operation.key for operation in operations if operation.kind == "delete_prefix")
     grants = {}
-    shortest_ms = {}
+    shortest_ttl_ms = {}
     for operation in operations:
         key, ttl_ms = operation.key, operation.ttl_ms
         if ttl_ms is not None and operation.outcome != REJECTED:
-            shortest_ms[key] = min(ttl_ms, shortest_ms.get(key, ttl_ms))
+            shortest_ttl_ms[key] = min(ttl_ms, shortest_ttl_ms.get(key, ttl_ms))
             is_granted = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
             if is_granted and key not in deleted_keys and not key.startswith(deleted_prefixes):
                 grants.setdefault(key, []).append(operation)
@@ -57,9 +57,9 @@ def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
         if event[VALUE] is not None or key not in grants:
             continue
         expiry_count += 1
-        expired_at = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
+        expired_at = commit_time_by_index[bisect_left(revision_by_index, revision)] + CLOCK_ROUNDING_US
         for grant in grants[key]:
-            deadline = grant.invoked_at + round(shortest_ms[key] * MS * drift_factor)
+            deadline = grant.invoked_at + round(shortest_ttl_ms[key] * MS * drift_factor)
             if grant.revision < revision and expired_at < deadline:
                 early_ms = (deadline - expired_at) / MS
                 raise Violation(f"a lease expired early: by {early_ms} ms in revision {revision}, {grant}")

@@ -22,13 +22,13 @@ RAISE_LEVEL_COMMAND = "raise_feature_level"
 FIXTURES_DIR = Path(__file__).parent.parent.parent / "data"
 LEVEL_1_RESERVED_PREFIXES = ("/counters/", "/users/")
 KEY_WRITING_COMMANDS = ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "lock")
-INTEGER_MAX = 1 << 53
+LEVEL_1_INTEGER_MAX = 1 << 53
 
 
-def check_level_1(committed):
+def check_level_1(committed_entries):
     """Returns the index at which the level rises, or 0 if it never does."""
     command_arities, step_arities = _argument_counts("request"), _argument_counts("step")
-    for entry in committed:
+    for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             if command is None or not _is_level_1_command(command, command_arities, step_arities):
                 raise Violation(f"a node of 0.1.0 cannot apply entry {entry.index}: {command}")
@@ -37,23 +37,23 @@ def check_level_1(committed):
     return 0
 
 
-def check_level_2(committed):
+def check_level_2(committed_entries):
     """Below level 3, the log has only operations, arguments and lease IDs that release 0.2.0 accepts."""
     command_arities = _argument_counts("request", "0.2.0")
-    for entry in committed:
+    for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
-            has_large_lease = name == "lease_grant" and max(arguments) >= 1 << 63
-            if len(arguments) > command_arities.get(name, -1) or has_large_lease:
+            has_large_lease_id = name == "lease_grant" and max(arguments) >= 1 << 63
+            if len(arguments) > command_arities.get(name, -1) or has_large_lease_id:
                 raise Violation(f"a node of 0.2.0 cannot apply entry {entry.index}: {command}")
             if name == RAISE_LEVEL_COMMAND and arguments[0] >= 3:
                 return
 
 
-def check_level_3(committed):
+def check_level_3(committed_entries):
     """Below level 4, the log has only operations and arguments that release 0.3.0 accepts."""
     command_arities = _argument_counts("request", "0.3.0")
-    for entry in committed:
+    for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
             if len(arguments) > command_arities.get(name, -1):
@@ -96,4 +96,4 @@ def _is_level_1_value(value):
     """Whether all keys are valid UTF-8 and all lease IDs are within the range of release 0.1.0."""
     if isinstance(value, tuple):
         return all(map(_is_level_1_value, value))
-    return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= INTEGER_MAX)
+    return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= LEVEL_1_INTEGER_MAX)

@@ -16,13 +16,13 @@ from itertools import groupby
 from operator import itemgetter
 
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE
-from tests.simulator.checks.expiries import ROUNDING_US
+from tests.simulator.checks.expiries import CLOCK_ROUNDING_US
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS
 
 
-def check_leases(operations, archive, revisions, committed_at, drift_ppm):
+def check_leases(operations, archive, revision_by_index, commit_time_by_index, drift_ppm):
     """Takes the same arguments as `check_expiries`. Returns the number of leases that expired."""
     deadlines = _earliest_expiries(operations, 1 - drift_ppm / 1_000_000)
     deleted_keys = {operation.key for operation in operations if operation.kind == "delete"}
@@ -48,7 +48,7 @@ def check_leases(operations, archive, revisions, committed_at, drift_ppm):
             ended_leases.add(lease)
             if lease in deadlines:
                 expired_count += 1
-                expired_at = committed_at[bisect_left(revisions, revision)] + ROUNDING_US
+                expired_at = commit_time_by_index[bisect_left(revision_by_index, revision)] + CLOCK_ROUNDING_US
                 if expired_at < deadlines[lease]:
                     early_ms = (deadlines[lease] - expired_at) / MS
                     raise Violation(f"lease {lease} ended {early_ms} ms early, in revision {revision}")

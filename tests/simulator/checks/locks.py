@@ -42,13 +42,15 @@ def check_locks(operations, archive):
 
 
 def _check_requests(requests, changes):
-    attempts = Counter()
+    attempts_by_queue_key = Counter()
     for request in requests:
-        attempts[f"{request.args[0]}/{request.args[1]}"] += request.attempts
-    creations = Counter(event[KEY] for event in changes if has_prefix(event[KEY], LOCKS_PREFIX) and event[VERSION] == 1)
-    for key, count in creations.items():
-        if count > attempts[key]:
-            raise Violation(f"{key} entered the queue {count} times, for {attempts[key]} requests")
+        attempts_by_queue_key[f"{request.args[0]}/{request.args[1]}"] += request.attempts
+    queue_key_creation_counts = Counter(
+        event[KEY] for event in changes if has_prefix(event[KEY], LOCKS_PREFIX) and event[VERSION] == 1
+    )
+    for key, count in queue_key_creation_counts.items():
+        if count > attempts_by_queue_key[key]:
+            raise Violation(f"{key} entered the queue {count} times, for {attempts_by_queue_key[key]} requests")
 
 
 def _update_queue(queue, event):
@@ -64,15 +66,15 @@ def _update_queue(queue, event):
 
 def _check_response(response, queues):
     name, lease, *_ = response.args
-    token, queue_position = response.result
+    fencing_token, queue_position = response.result
     queue = queues[name]
-    if queue[queue_position : queue_position + 1] != [(token, f"{name}/{lease}")]:
+    if queue[queue_position : queue_position + 1] != [(fencing_token, f"{name}/{lease}")]:
         raise Violation(f"the queue was {queue}: {response}")
 
 
 def _check_fenced_write(event, queue):
     value = event[VALUE]
     assert value is not None, "the workload never deletes a fenced key"
-    token = int(value.partition(b" ")[0])
-    if [waiter[0] for waiter in queue[:1]] != [token]:
-        raise Violation(f"written with token {token}, while the queue was {queue}: {event}")
+    fencing_token = int(value.partition(b" ")[0])
+    if [waiter[0] for waiter in queue[:1]] != [fencing_token]:
+        raise Violation(f"written with token {fencing_token}, while the queue was {queue}: {event}")

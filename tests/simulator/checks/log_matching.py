@@ -15,29 +15,31 @@ class LogMatching:
 
     def __init__(self, view):
         self._view = view
-        self._entries = {}
+        self._first_seen_entries = {}
 
     def observe(self, fact):
         """Compare each appended or delivered entry with the first entry seen at that index and term."""
         if isinstance(fact, EntriesDelivered):
-            self._check_delivered(fact)
+            self._check_delivered_entries(fact)
             return
         replica = self._view.replicas[fact.node]
         for entry in fact.write.entries:
             previous_term = replica.term_at(entry.index - 1)
-            first_seen = self._entries.setdefault((entry.index, entry.term), (entry, previous_term))
-            if first_seen != (entry, previous_term):
+            first_seen_entry = self._first_seen_entries.setdefault((entry.index, entry.term), (entry, previous_term))
+            if first_seen_entry != (entry, previous_term):
                 raise Violation(
                     f"log matching: node {fact.node} has {entry} after term {previous_term}, elsewhere "
-                    f"it is {first_seen}"
+                    f"it is {first_seen_entry}"
                 )
             if entry.index > 1:
-                previous = self._entries.get((entry.index - 1, previous_term))
+                previous = self._first_seen_entries.get((entry.index - 1, previous_term))
                 if previous is not None and previous[0].stamp_ms > entry.stamp_ms:
                     raise Violation(f"cluster time goes back from {previous[0]} to {entry}")
 
-    def _check_delivered(self, fact):
+    def _check_delivered_entries(self, fact):
         for entry in fact.entries:
-            first_seen = self._entries.get((entry.index, entry.term))
-            if first_seen is None or first_seen[0] != entry:
-                raise Violation(f"log matching: node {fact.node} delivers {entry}, in the logs it is {first_seen}")
+            first_seen_entry = self._first_seen_entries.get((entry.index, entry.term))
+            if first_seen_entry is None or first_seen_entry[0] != entry:
+                raise Violation(
+                    f"log matching: node {fact.node} delivers {entry}, in the logs it is {first_seen_entry}"
+                )

@@ -25,7 +25,7 @@ from danube_raft.wire.records import MOD_REVISION
 from tests.simulator.checks.facts import Violation
 from tests.simulator.login_workload import DENIED_CODES, KEYS
 
-PROBE_KEYS = tuple(key + suffix for key in KEYS for suffix in ("", "\0"))
+RANGE_SAMPLE_KEYS = tuple(key + suffix for key in KEYS for suffix in ("", "\0"))
 """One key from each interval between the bounds of permissions and watches."""
 
 
@@ -34,7 +34,7 @@ class LeaseUse(NamedTuple):
 
     op: str
     user: str
-    level: int
+    feature_level: int
     keys: tuple | None
     """None if the lease does not exist."""
 
@@ -93,10 +93,10 @@ class AuthModel:
         return True
 
     def user_grant_role(self, user, role):
-        both_exist = user in self.passwords and (role in self.roles or role == "root")
-        if both_exist:
+        user_and_role_exist = user in self.passwords and (role in self.roles or role == "root")
+        if user_and_role_exist:
             self.grants.add((user, role))
-        return both_exist
+        return user_and_role_exist
 
     def user_revoke_role(self, user, role):
         was_granted = (user, role) in self.grants
@@ -112,13 +112,13 @@ class AuthModel:
         self.grants = {grant for grant in self.grants if grant[1] != role}
         return self.roles.pop(role, None) is not None
 
-    def role_grant(self, role, key, end, access):
+    def role_grant(self, role, key, range_end, access):
         if role in self.roles:
-            self.roles[role][key, end] = access
+            self.roles[role][key, range_end] = access
         return role in self.roles
 
-    def role_revoke(self, role, key, end):
-        return self.roles.get(role, {}).pop((key, end), None) is not None
+    def role_revoke(self, role, key, range_end):
+        return self.roles.get(role, {}).pop((key, range_end), None) is not None
 
     def auth_enable(self):
         self.is_enabled = ("root", "root") in self.grants
@@ -138,15 +138,15 @@ class AuthModel:
             return False
         return self.has_access(login.user, access, keys)
 
-    def has_access(self, name, access, keys):
+    def has_access(self, user_name, access, keys):
         ranges = [
             bounds
             for user, role in self.grants
-            if user == name
+            if user == user_name
             for bounds, granted_access in self.roles[role].items()
             if access in granted_access
         ]
-        return all(any(_covers(key.encode(), *bounds) for bounds in ranges) for key in keys)
+        return all(any(_range_covers_key(key.encode(), *bounds) for bounds in ranges) for key in keys)
 
     def allows_anonymous(self, exchange):
         return exchange.allows_anonymous and not self.is_enabled
@@ -155,40 +155,40 @@ class AuthModel:
         return self.allows_anonymous(exchange) or self.is_permitted(exchange.login, "read", keys)
 
 
-def _covers(key, start, end):
+def _range_covers_key(key, start, end):
     return start <= key and (end == b"\0" or key < end) if end else key == start
 
 
-def check_logins(exchanges, committed, archive):
+def check_logins(exchanges, committed_entries, archive):
     """Returns how often each rule was exercised."""
-    counts = Counter()
+    effect_counts = Counter()
     if not exchanges:
-        return counts
-    models, index_by_revision = _check_writes(exchanges, committed, counts)
+        return effect_counts
+    auth_models, index_by_revision = _check_writes(exchanges, committed_entries, effect_counts)
     for exchange in exchanges:
         if exchange.op in ("get", "read_txn") and exchange.replies:
-            _check_read(exchange, models, archive, counts)
+            _check_read(exchange, auth_models, archive, effect_counts)
         elif exchange.op == "watch_range":
-            keys = [key for key in PROBE_KEYS if exchange.args[0] <= key < exchange.args[1]]
+            keys = [key for key in RANGE_SAMPLE_KEYS if exchange.args[0] <= key < exchange.args[1]]
             for received_at, record in exchange.events:
-                counts["guarded_events"] += 1
+                effect_counts["guarded_events"] += 1
                 if not any(
                     model.can_read(exchange, keys)
-                    for model in models[index_by_revision[record[MOD_REVISION]] : received_at + 1]
+                    for model in auth_models[index_by_revision[record[MOD_REVISION]] : received_at + 1]
                 ):
                     raise Violation(f"a watch delivers an event without the permission: {record} to {exchange}")
-    return counts
+    return effect_counts
 
 
-def _check_writes(exchanges, committed, counts):
+def _check_writes(exchanges, committed_entries, effect_counts):
     """Returns the model at each index, and the index of each revision.
 
     The replay supplies only each command's outcome.
     """
-    puts = {exchange.args[:2]: exchange for exchange in exchanges if exchange.op == "put"}
+    put_exchanges = {exchange.args[:2]: exchange for exchange in exchanges if exchange.op == "put"}
     machine, model = LeaseObserver(), AuthModel()
-    models, index_by_revision, compaction_revision = [model], {}, 0
-    for entry in committed:
+    auth_models, index_by_revision, compaction_revision = [model], {}, 0
+    for entry in committed_entries:
         results = machine.apply(entry)
         lease_uses = machine.lease_uses.copy()
         machine.lease_uses.clear()
@@ -199,31 +199,33 @@ def _check_writes(exchanges, committed, counts):
             index_by_revision |= dict.fromkeys(range(len(index_by_revision) + 1, revision + 1), entry.index)
             if status == errors.StaleSerial.code:
                 continue  # the session rejects a late duplicate before any permission is checked
-            can_use_lease = lease_use is None or _can_use_lease(model, lease_use, status, counts)
+            can_use_lease = lease_use is None or _can_use_lease(model, lease_use, status, effect_counts)
             if hasattr(AuthModel, name):
                 model = deepcopy(model)
-                expected = getattr(model, name)(*arguments)
-            elif name == "put" and arguments[:2] in puts:
-                expected = _can_write(model, puts[arguments[:2]], command[SESSION])
-                counts["guarded_writes" if expected else "writes_denied_in_the_log"] += 1
-                counts["writes_during_alarms"] += expected and model.has_alarm
-                expected = expected and not model.has_alarm and can_use_lease
+                should_succeed = getattr(model, name)(*arguments)
+            elif name == "put" and arguments[:2] in put_exchanges:
+                should_succeed = _can_write(model, put_exchanges[arguments[:2]], command[SESSION])
+                effect_counts["guarded_writes" if should_succeed else "writes_denied_in_the_log"] += 1
+                effect_counts["writes_during_alarms"] += should_succeed and model.has_alarm
+                should_succeed = should_succeed and not model.has_alarm and can_use_lease
             elif name == "compact":
-                is_strict = any(arguments[1:])
-                counts["strict_compactions"] += is_strict
-                expected = compaction_revision < arguments[0] <= revision if is_strict else status == STATUS_OK
-                compaction_revision = arguments[0] if expected else compaction_revision
+                is_strict_compaction = any(arguments[1:])
+                effect_counts["strict_compactions"] += is_strict_compaction
+                should_succeed = (
+                    compaction_revision < arguments[0] <= revision if is_strict_compaction else status == STATUS_OK
+                )
+                compaction_revision = arguments[0] if should_succeed else compaction_revision
             else:
                 continue
-            if expected != (status == STATUS_OK):
+            if should_succeed != (status == STATUS_OK):
                 raise Violation(
                     f"permissions differ from the model: status {status} for {command} in entry {entry.index}"
                 )
-        models.append(model)
-    return models, index_by_revision
+        auth_models.append(model)
+    return auth_models, index_by_revision
 
 
-def _can_use_lease(model, lease_use, status, counts):
+def _can_use_lease(model, lease_use, status, effect_counts):
     """Return whether the lease exists and its keys permit the command. Raises Violation if the status disagrees."""
     if lease_use.keys is None:
         return False
@@ -232,10 +234,10 @@ def _can_use_lease(model, lease_use, status, counts):
     is_permitted = model.has_access(
         lease_use.user, "read" if lease_use.op == "lease_time_to_live" else "write", lease_use.keys
     )
-    if lease_use.level < 4:
+    if lease_use.feature_level < 4:
         # The older rule exempts some users, and `tests/kv/test_level_4.py` compares it with release 0.3.0.
         return is_permitted or status != errors.PermissionDenied.code
-    counts["leases_permitted" if is_permitted else "leases_denied"] += 1
+    effect_counts["leases_permitted" if is_permitted else "leases_denied"] += 1
     if status == (errors.PermissionDenied.code if is_permitted else STATUS_OK) and (
         lease_use.op != "put" or not is_permitted
     ):
@@ -249,19 +251,19 @@ def _can_write(model, exchange, session):
     return model.is_permitted(exchange.login, "write", exchange.args[:1])
 
 
-def _check_read(exchange, models, archive, counts):
+def _check_read(exchange, auth_models, archive, effect_counts):
     received_at, status, revision, result = exchange.replies[0]
     key = exchange.args[0] if exchange.op == "get" else exchange.args[1][0][1]
     if status == STATUS_OK:
-        counts["guarded_reads"] += 1
-        if not any(model.can_read(exchange, (key,)) for model in models[exchange.sent_at : received_at + 1]):
+        effect_counts["guarded_reads"] += 1
+        if not any(model.can_read(exchange, (key,)) for model in auth_models[exchange.sent_at : received_at + 1]):
             raise Violation(f"a linearizable read succeeds without the permission: {exchange}")
         record = result[0] if exchange.op == "get" else result[1][0][0]
         if record != archive.record_at(key, revision):
             raise Violation(f"a read returned the wrong record for its revision: {exchange}")
-    elif status in DENIED_CODES and exchange.barrier is not None:
-        models_in_flight = models[exchange.barrier : received_at + 1]
+    elif status in DENIED_CODES and exchange.barrier_index is not None:
+        models_during_request = auth_models[exchange.barrier_index : received_at + 1]
         # A request that arrives while authentication is disabled stays anonymous.
-        is_auth_unchanged = len({model.is_enabled for model in models_in_flight}) == 1
-        if is_auth_unchanged and all(model.can_read(exchange, (key,)) for model in models_in_flight):
+        is_auth_unchanged = len({model.is_enabled for model in models_during_request}) == 1
+        if is_auth_unchanged and all(model.can_read(exchange, (key,)) for model in models_during_request):
             raise Violation(f"a valid token is rejected after a barrier: {exchange}")

@@ -17,17 +17,17 @@ def check_mirrors(applications, archive):
         last_revision = 0
         for history in application.mirror_histories:
             # An application's mirrors are consecutive, and a store never lists a revision older than one it has seen.
-            last_revision = _check_states(history, archive, last_revision)
-    tokens = {}
+            last_revision = _check_mirror_samples(history, archive, last_revision)
+    last_fencing_tokens = {}
     for event in archive.events:
         if has_prefix(event[KEY], FENCED_PREFIX):
-            token = int(event[VALUE] or b"0")
-            if token < tokens.get(event[KEY], 0):
-                raise Violation(f"a former holder has written: {event}, after token {tokens[event[KEY]]}")
-            tokens[event[KEY]] = token
+            fencing_token = int(event[VALUE] or b"0")
+            if fencing_token < last_fencing_tokens.get(event[KEY], 0):
+                raise Violation(f"a former holder has written: {event}, after token {last_fencing_tokens[event[KEY]]}")
+            last_fencing_tokens[event[KEY]] = fencing_token
 
 
-def _check_states(history, archive, last_revision):
+def _check_mirror_samples(history, archive, last_revision):
     """Compare each state with the log.
 
     `last_revision` is the revision before the first state. Returns the final revision.
@@ -39,6 +39,6 @@ def _check_states(history, archive, last_revision):
         records = {key: archive.record_at(key, revision) for key in archive.keys_at(history.prefix, revision)}
         expected = {key: record[MOD_REVISION] for key, record in records.items() if record is not None}
         if mod_revisions != expected:
-            differing = sorted(set(mod_revisions.items()) ^ set(expected.items()))
-            raise Violation(f"the mirror of {history.prefix} is wrong at revision {revision}: {differing}")
+            differing_keys = sorted(set(mod_revisions.items()) ^ set(expected.items()))
+            raise Violation(f"the mirror of {history.prefix} is wrong at revision {revision}: {differing_keys}")
     return last_revision

@@ -28,7 +28,7 @@ class Monotonicity:
     def observe(self, fact):
         if isinstance(fact, EntriesApplied):
             self._check_not_decreasing(self._applied_indexes, "applied index", fact.node, fact.last_index)
-            if fact.last_index > self._view.replicas[fact.node].state_index:
+            if fact.last_index > self._view.replicas[fact.node].state_machine_index:
                 raise Violation(f"node {fact.node} has applied {fact.last_index}, which was not delivered to it")
         elif isinstance(fact, RoleReported):
             self._check_not_decreasing(self._terms, "term", fact.node, fact.role.term)
@@ -75,7 +75,7 @@ class Monotonicity:
             raise Violation(f"node {header.sender} votes for {first_vote} and {voted_for} in term {header.term}")
 
     @staticmethod
-    def _check_not_decreasing(highest, counter_name, node, value):
-        if value < highest.get(node, 0):
-            raise Violation(f"{counter_name} of node {node} goes back from {highest[node]} to {value}")
-        highest[node] = value
+    def _check_not_decreasing(highest_by_node, counter_name, node, value):
+        if value < highest_by_node.get(node, 0):
+            raise Violation(f"{counter_name} of node {node} goes back from {highest_by_node[node]} to {value}")
+        highest_by_node[node] = value

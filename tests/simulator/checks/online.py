@@ -5,13 +5,13 @@ Each check lists the fact types that it needs in `fact_types`, so a fact is disp
 
 from typing import Protocol
 
-from tests.simulator.checks.current_term_commit import CurrentTermCommit
+from tests.simulator.checks.current_term_commit import CurrentTermCommitCheck
 from tests.simulator.checks.digests import DigestAgreement
 from tests.simulator.checks.durable_before_send import DurableBeforeSend
 from tests.simulator.checks.election_quorum import ElectionQuorum
 from tests.simulator.checks.election_safety import ElectionSafety
 from tests.simulator.checks.expected_errors import ExpectedErrors
-from tests.simulator.checks.expiries import DeliveryTimes
+from tests.simulator.checks.expiries import EntryDeliveryTimes
 from tests.simulator.checks.leader_completeness import LeaderCompleteness
 from tests.simulator.checks.log_matching import LogMatching
 from tests.simulator.checks.monotonic import Monotonicity
@@ -44,26 +44,26 @@ class OnlineChecks:
     returns the readable snapshots of a node.
     """
 
-    def __init__(self, ids, drift_ppm=0, timings=None, readable_snapshots=lambda _: ()):
-        self.view = ClusterView(ids)
-        self.completeness = LeaderCompleteness(self.view)
+    def __init__(self, node_ids, drift_ppm=0, timings=None, readable_snapshots=lambda _: ()):
+        self.view = ClusterView(node_ids)
+        self.leader_completeness = LeaderCompleteness(self.view)
         self.ttl = TtlNeverEarly(self.view, drift_ppm)
         self.sessions = SessionReads(self.view)
         self.watches = WatchOrder(self.view)
-        self.frames = WatchFrames(self.view)
+        self.watch_frames = WatchFrames(self.view)
         self.snapshots = SnapshotConsistency(self.view, readable_snapshots)
         now = (lambda: 0) if timings is None else timings.now
         self.digests = DigestAgreement(self.view)
-        self.delivery_times = DeliveryTimes(now)
+        self.delivery_times = EntryDeliveryTimes(now)
         checks = (
             self.delivery_times,
             ElectionSafety(self.view),
             ElectionQuorum(self.view),
             LogMatching(self.view),
-            self.completeness,
+            self.leader_completeness,
             StateMachineSafety(self.view),
             QuorumDurability(self.view),
-            CurrentTermCommit(self.view),
+            CurrentTermCommitCheck(self.view),
             QuorumIntersection(self.view),
             ReadIndexFreshness(self.view),
             Monotonicity(self.view),
@@ -71,7 +71,7 @@ class OnlineChecks:
             self.ttl,
             self.sessions,
             self.watches,
-            self.frames,
+            self.watch_frames,
             self.snapshots,
             self.digests,
             ExpectedErrors(self.view),

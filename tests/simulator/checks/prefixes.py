@@ -22,7 +22,7 @@ def check_prefixes(operations, archive):
             _check_page(operation, archive, page_offsets)
         elif operation.kind in ("range", "get") and operation.error.startswith("Compacted"):
             requested_revision = operation.requested_revision
-            if requested_revision is None or requested_revision >= max(archive.compactions, default=0):
+            if requested_revision is None or requested_revision >= max(archive.compaction_revisions, default=0):
                 raise Violation(f"the store was never compacted beyond {requested_revision}: {operation}")
 
 
@@ -41,7 +41,7 @@ def _check_delete(operation, archive):
 
 
 def _check_page(page, archive, page_offsets):
-    prefix, limit, token, requested_revision, *_, reverse = page.args
+    prefix, limit, continue_token, requested_revision, *_, reverse = page.args
     records, next_token, revision = page.result[:3]
     if revision > archive.revision:
         raise Violation(f"a listing of a revision that is not committed: {page}")
@@ -52,10 +52,10 @@ def _check_page(page, archive, page_offsets):
     keys = archive.keys_at(prefix, revision)
     if reverse:
         keys.reverse()
-    start = 0 if token is None else page_offsets[page.client, token]
-    end = start + len(records)
-    expected = tuple(archive.record_at(key, revision) for key in keys[start:end])
-    if tuple(records) != expected or (next_token is None) != (end >= len(keys)):
-        raise Violation(f"revision {revision} has {keys}, and {start} of them came before: {page}")
+    start_offset = 0 if continue_token is None else page_offsets[page.client, continue_token]
+    end_offset = start_offset + len(records)
+    expected = tuple(archive.record_at(key, revision) for key in keys[start_offset:end_offset])
+    if tuple(records) != expected or (next_token is None) != (end_offset >= len(keys)):
+        raise Violation(f"revision {revision} has {keys}, and {start_offset} of them came before: {page}")
     if next_token is not None:
-        page_offsets[page.client, next_token] = end
+        page_offsets[page.client, next_token] = end_offset

@@ -50,13 +50,13 @@ class QuorumDurability:
         # The leader may have started or finished a membership change since it counted the replicas.
         configurations = view.configurations.active_since(log, self._commit_index)
         self._commit_index, self._voter_set = index, view.configurations.newest(log, index)[1]
-        holders = view.nodes_with_entry(index, term)
-        nodes_without_entry = view.replicas.keys() - holders
+        nodes_with_entry = view.nodes_with_entry(index, term)
+        nodes_without_entry = view.replicas.keys() - nodes_with_entry
         if self._voter_set.is_quorum(nodes_without_entry) or not any(
-            voter_set.is_quorum(holders) for voter_set in configurations
+            voter_set.is_quorum(nodes_with_entry) for voter_set in configurations
         ):
             raise Violation(
                 f"node {node} treats index {index} of term {term} as committed; "
-                f"{len(holders & self._voter_set.all_voters)} of "
+                f"{len(nodes_with_entry & self._voter_set.all_voters)} of "
                 f"{len(self._voter_set.all_voters)} disks hold it"
             )

@@ -50,7 +50,7 @@ class QuorumIntersection:
         configuration_index, _ = self._view.configurations.newest(replica.log)
         if self._active_configurations.get(node) != (configuration_index, replica.term_at(configuration_index)):
             self._active_configurations[node] = (configuration_index, replica.term_at(configuration_index))
-            self._check_all_pairs()
+            self._check_all_quorum_pairs()
 
     def _check_appended_configuration(self, node, replica, entry):
         configurations = self._view.configurations
@@ -70,14 +70,15 @@ class QuorumIntersection:
                 f"node {node} changes the voters from {old_voters} to {new_voters}, which allows disjoint quorums"
             )
 
-    def _check_all_pairs(self):
+    def _check_all_quorum_pairs(self):
         quorums = {quorum: node for node in self._active_configurations for quorum in self._potential_quorums(node)}
-        for first, second in combinations(quorums, 2):
-            if first.voter_set != second.voter_set and _can_be_disjoint(first, second):
+        for first_quorum, second_quorum in combinations(quorums, 2):
+            if first_quorum.voter_set != second_quorum.voter_set and _can_be_disjoint(first_quorum, second_quorum):
                 raise Violation(
-                    f"two disjoint quorums: node {quorums[first]} needs {first.voter_set} and may have "
-                    f"{sorted(first.supporters)}, node "
-                    f"{quorums[second]} needs {second.voter_set} and may have {sorted(second.supporters)}"
+                    f"two disjoint quorums: node {quorums[first_quorum]} needs {first_quorum.voter_set} and may have "
+                    f"{sorted(first_quorum.supporters)}, node "
+                    f"{quorums[second_quorum]} needs {second_quorum.voter_set} and may have "
+                    f"{sorted(second_quorum.supporters)}"
                 )
 
     def _potential_quorums(self, node):
@@ -112,14 +113,17 @@ def _last_term_and_index(log):
     return (log[-1], len(log)) if log else (0, 0)
 
 
-def _can_be_disjoint(first, second):
+def _can_be_disjoint(first_quorum, second_quorum):
     """Whether the two sides can form quorums with no voter in common."""
-    if not (first.voter_set.is_quorum(first.supporters) and second.voter_set.is_quorum(second.supporters)):
+    if not (
+        first_quorum.voter_set.is_quorum(first_quorum.supporters)
+        and second_quorum.voter_set.is_quorum(second_quorum.supporters)
+    ):
         return False
-    shared = first.supporters & second.supporters
+    shared_voters = first_quorum.supporters & second_quorum.supporters
     return any(
-        first.voter_set.is_quorum(first.supporters - set(subset))
-        and second.voter_set.is_quorum(second.supporters - (shared - set(subset)))
-        for count in range(len(shared) + 1)
-        for subset in combinations(sorted(shared), count)
+        first_quorum.voter_set.is_quorum(first_quorum.supporters - set(subset))
+        and second_quorum.voter_set.is_quorum(second_quorum.supporters - (shared_voters - set(subset)))
+        for subset_size in range(len(shared_voters) + 1)
+        for subset in combinations(sorted(shared_voters), subset_size)
     )

@@ -8,11 +8,11 @@ from tests.simulator.digest import state_digest
 
 
 class ReferenceState:
-    """`committed` grows during the run. `digest` is the function by which two states are compared."""
+    """`committed_entries` grows during the run. `compute_digest` is the function by which two states are compared."""
 
-    def __init__(self, committed, digest=state_digest):
-        self._committed = committed
-        self._digest = digest
+    def __init__(self, committed_entries, compute_digest=state_digest):
+        self._committed_entries = committed_entries
+        self._compute_digest = compute_digest
         self._machine = Machine()
         self._digest_cache = {}
 
@@ -20,7 +20,7 @@ class ReferenceState:
         if index not in self._digest_cache:
             if index < self._machine.applied_index:
                 self._machine = Machine()
-            for entry in self._committed[self._machine.applied_index : index]:
+            for entry in self._committed_entries[self._machine.applied_index : index]:
                 self._machine.apply(entry)
-            self._digest_cache[index] = self._digest(self._machine)
+            self._digest_cache[index] = self._compute_digest(self._machine)
         return self._digest_cache[index]

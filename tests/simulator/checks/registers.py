@@ -17,15 +17,15 @@ def check_registers(operations):
     """Each key's history has a linearization. An operation on a prefix counts as an operation on each of its keys."""
     used_keys = [operation.args[0] for operation in operations if operation.kind in _REGISTER_KINDS]
     keys = tuple(sorted({key for key in used_keys if _is_register(key)}))
-    by_key = {key: [] for key in keys}
+    history_by_key = {key: [] for key in keys}
     for operation in operations:
         if operation.outcome != REJECTED:
             for key, register_operation in _register_operations(operation, keys):
-                by_key[key].append((register_operation, operation))
-    for key, history in by_key.items():
+                history_by_key[key].append((register_operation, operation))
+    for key, history in history_by_key.items():
         if not is_linearizable([register_operation for register_operation, _ in history]):
-            listing = "\n".join(repr(operation) for _, operation in history)
-            raise Violation(f"the history of {key} is not linearizable:\n{listing}")
+            history_text = "\n".join(repr(operation) for _, operation in history)
+            raise Violation(f"the history of {key} is not linearizable:\n{history_text}")
 
 
 _REGISTER_KINDS = {"put": PUT, "get": GET, "compare_and_swap": CAS, "delete": DELETE}
@@ -72,10 +72,10 @@ def _to_register_operation(operation, kind, argument, extract_result):
     return RegisterOperation(operation.invoked_at, operation.returned_at, kind, argument, extract_result(operation))
 
 
-def _was_key_removed(operation, covered_count):
+def _was_key_removed(operation, covered_key_count):
     """Whether a given key was removed, or None if unknown, because the response has only a count."""
     removed_count = operation.result[0]
-    return None if 0 < removed_count < covered_count else removed_count > 0
+    return None if 0 < removed_count < covered_key_count else removed_count > 0
 
 
 def _keys_in_page(page, covered_keys):

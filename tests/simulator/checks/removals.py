@@ -19,31 +19,33 @@ from tests.simulator.history import OK, REJECTED
 from tests.simulator.login_workload import USERS as LOGIN_USERS
 from tests.simulator.revocation_workload import REVOKED_USER
 
-USER_KEYS = {prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)}
+USER_RECORD_KEYS = {
+    prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)
+}
 """The user records and their copies, which the operator of `login_workload.py` deletes."""
 
 
 def check_removals(operations, archive):
     """`archive` is the history of the whole committed log."""
-    acknowledged = {}
-    indeterminate = []
+    acknowledged_deletes = {}
+    indeterminate_deletes = []
     for operation in operations:
         if operation.kind not in ("delete", "delete_prefix", "txn"):
             continue
         if operation.outcome != OK:
             if operation.outcome != REJECTED:
-                indeterminate.append(operation)
+                indeterminate_deletes.append(operation)
             continue
         if operation.kind == "delete":
             _check_delete(operation, archive)
         if operation.result[0] and (operation.kind != "txn" or _delete_steps(operation)):
-            claimant = acknowledged.setdefault(operation.revision, operation)
-            if claimant is not operation:
-                raise Violation(f"two deletes claim the same removal:\n{claimant}\n{operation}")
-    unexplained = {}
+            delete_at_revision = acknowledged_deletes.setdefault(operation.revision, operation)
+            if delete_at_revision is not operation:
+                raise Violation(f"two deletes claim the same removal:\n{delete_at_revision}\n{operation}")
+    unexplained_removal_counts = {}
     for event in archive.events:
-        if event[VALUE] is None and not _can_delete_key(acknowledged.get(event[MOD_REVISION]), event[KEY]):
-            _check_cause(event, indeterminate, archive, unexplained)
+        if event[VALUE] is None and not _can_delete_key(acknowledged_deletes.get(event[MOD_REVISION]), event[KEY]):
+            _check_removal_has_cause(event, indeterminate_deletes, archive, unexplained_removal_counts)
 
 
 def _check_delete(delete, archive):
@@ -79,14 +81,21 @@ def _step_covers_key(key, name, start_key, *arguments):
     return key_bytes(start_key) <= key_bytes(key) < key_bytes(arguments[0])
 
 
-def _check_cause(event, indeterminate, archive, unexplained):
-    """Events arrive in revision order. `unexplained` counts the earlier unexplained removals of each key."""
-    previous = archive.previous_record(event)
-    if previous is None or previous[LEASE] or has_prefix(event[KEY], ASYNC_STORE_PREFIX) or event[KEY] in USER_KEYS:
+def _check_removal_has_cause(event, indeterminate_deletes, archive, unexplained_removal_counts):
+    """Events arrive in revision order. `unexplained_removal_counts` covers the earlier events, by key."""
+    previous_record = archive.previous_record(event)
+    if (
+        previous_record is None
+        or previous_record[LEASE]
+        or has_prefix(event[KEY], ASYNC_STORE_PREFIX)
+        or event[KEY] in USER_RECORD_KEYS
+    ):
         return
     key, revision = event[KEY], event[MOD_REVISION]
-    removal_count = unexplained[key] = unexplained.get(key, 0) + 1
-    max_removals = sum(_can_delete_key(delete, key) and delete.seen_revision < revision for delete in indeterminate)
+    removal_count = unexplained_removal_counts[key] = unexplained_removal_counts.get(key, 0) + 1
+    max_removals = sum(
+        _can_delete_key(delete, key) and delete.seen_revision < revision for delete in indeterminate_deletes
+    )
     if removal_count > max_removals:
         raise Violation(
             f"unexplained removal of {key}: {removal_count} times up to revision {revision}, for {max_removals} "

@@ -11,7 +11,7 @@ from tests.simulator.digest import state_digest
 from tests.simulator.history import OK
 
 
-def replay(committed, revisions=None, archive=None, sessions=None):
+def replay(committed_entries, revisions=None, archive=None, sessions=None):
     """Return a state machine that has applied the committed log.
 
     `revisions` receives the store's revision at every index, and `archive` all changes and compactions. `sessions` is
@@ -25,7 +25,7 @@ def replay(committed, revisions=None, archive=None, sessions=None):
         archive.attach(history)
     if revisions is not None:
         revisions.append(history.revision)
-    for entry in committed:
+    for entry in committed_entries:
         compaction_revision = history.compaction_revision
         machine.apply(entry)
         if revisions is not None:
@@ -33,7 +33,7 @@ def replay(committed, revisions=None, archive=None, sessions=None):
         if archive is not None and history.compaction_revision > compaction_revision:
             archive.record_compaction(history.compaction_revision)
     if archive is not None:
-        archive.collect()
+        archive.collect_new_events()
     return machine
 
 
@@ -50,13 +50,14 @@ def check_reads(operations, archive):
                 raise Violation(f"at revision {read_revision} the key was {expected}: {operation}")
 
 
-def check_replicas(machines, reference):
-    """Every replica has the same applied index and the same state as `reference`."""
-    expected_digest = state_digest(reference)
+def check_replicas(machines, reference_machine):
+    """Every replica has the same applied index and the same state as `reference_machine`."""
+    expected_digest = state_digest(reference_machine)
     for node, machine in machines.items():
-        if machine.applied_index != reference.applied_index:
+        if machine.applied_index != reference_machine.applied_index:
             raise Violation(
-                f"node {node} has applied {machine.applied_index} of {reference.applied_index} committed entries"
+                f"node {node} has applied {machine.applied_index} of {reference_machine.applied_index} "
+                "committed entries"
             )
         if state_digest(machine) != expected_digest:
             raise Violation(f"the state of node {node} differs from the replayed log")

@@ -16,17 +16,17 @@ from tests.simulator.checks.facts import Violation
 FIRST_REVISION = 1
 
 
-def check_revisions(archive, transactions=()):
-    """`archive` is the history of the whole committed log. `transactions` has the revisions of all transactions."""
+def check_revisions(archive, txn_revisions=()):
+    """`archive` is the history of the whole committed log. `txn_revisions` has the revisions of all transactions."""
     last_revision = FIRST_REVISION
-    for revision, group in groupby(archive.events, itemgetter(MOD_REVISION)):
-        events = list(group)
+    for revision, revision_events in groupby(archive.events, itemgetter(MOD_REVISION)):
+        events = list(revision_events)
         if revision != last_revision + 1:
             raise Violation(f"revisions with a gap: {revision} comes after {last_revision}")
         keys = [event[KEY] for event in events]
         writes = [event for event in events if event[VALUE] is not None]
         internal_key_count = sum(has_prefix(key, (*RESERVED_PREFIXES, USER_COPIES_PREFIX)) for key in keys)
-        has_mixed_changes = writes and len(events) - internal_key_count > 1 and revision not in transactions
+        has_mixed_changes = writes and len(events) - internal_key_count > 1 and revision not in txn_revisions
         if len(events) > 1 and (has_mixed_changes or len(set(keys)) < len(keys)):
             raise Violation(f"a revision of more than one command: {events}")
         last_revision = revision

@@ -19,33 +19,35 @@ USER_RECORD_KEYS = (USERS_PREFIX + REVOKED_USER, USER_COPIES_PREFIX + REVOKED_US
 """The user's record and its copy. At feature level 1, only the copy exists."""
 
 
-def check_revocations(committed, events):
+def check_revocations(committed_entries, events):
     """`events` are all changes of the store, in order of revision."""
-    permitted_keys = {}
+    permitted_access_keys = {}
     """By key owner: the access key that may currently write."""
-    senders = _access_keys_by_value(committed) if any(event[KEY] in USER_RECORD_KEYS for event in events) else {}
+    access_key_by_value = (
+        _access_keys_by_value(committed_entries) if any(event[KEY] in USER_RECORD_KEYS for event in events) else {}
+    )
     for event in events:
-        name, value = event[KEY], event[VALUE]
-        if name in USER_RECORD_KEYS:
+        store_key, value = event[KEY], event[VALUE]
+        if store_key in USER_RECORD_KEYS:
             if value is None:
-                assert name.startswith(USER_COPIES_PREFIX), "the workload never deletes the user"
+                assert store_key.startswith(USER_COPIES_PREFIX), "the workload never deletes the user"
                 continue
             user = json.loads(value)
-            permitted_keys = user["keys"] if user["write"] else {}
-        elif has_prefix(name, REVOCATION_PREFIX):
+            permitted_access_keys = user["keys"] if user["write"] else {}
+        elif has_prefix(store_key, REVOCATION_PREFIX):
             assert value is not None, "the workload never deletes these keys"
-            permitted_key = permitted_keys.get(name.removeprefix(REVOCATION_PREFIX))
-            if senders[value] != permitted_key:
+            permitted_access_key = permitted_access_keys.get(store_key.removeprefix(REVOCATION_PREFIX))
+            if access_key_by_value[value] != permitted_access_key:
                 raise Violation(
-                    f"written with key {senders[value]}, while {permitted_key or 'no key'} had write "
-                    f"permission: {event}"
+                    f"written with key {access_key_by_value[value]}, while {permitted_access_key or 'no key'} had "
+                    f"write permission: {event}"
                 )
 
 
-def _access_keys_by_value(committed):
+def _access_keys_by_value(committed_entries):
     """By written value: the access key that its command names, or "" if it names none."""
     access_keys = {}
-    for entry in committed:
+    for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             if command is not None and command[NAME] == "put" and has_prefix(command[ARGUMENTS], REVOCATION_PREFIX):
                 session = command[SESSION]

@@ -20,7 +20,11 @@ class SessionReads:
     def observe(self, fact):
         """The revision of the response is not below any revision seen before the request."""
         read = fact.operation
-        if read.outcome != OK or read.consistency not in (None, SESSION, LINEARIZABLE) or not _is_current_read(read):
+        if (
+            read.outcome != OK
+            or read.consistency not in (None, SESSION, LINEARIZABLE)
+            or not _is_read_of_latest_revision(read)
+        ):
             return
         self.read_count += 1
         read_revision = read.result[2] if read.kind == "range" else read.revision
@@ -28,6 +32,6 @@ class SessionReads:
             raise Violation(f"a client that has seen revision {read.seen_revision} read an older revision: {read}")
 
 
-def _is_current_read(read):
+def _is_read_of_latest_revision(read):
     """Whether the node chose the read's revision. It does not for a past listing, or for a page after the first."""
     return read.kind == "get" or (read.kind == "range" and read.requested_revision is None)

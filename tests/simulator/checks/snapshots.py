@@ -34,8 +34,8 @@ class SnapshotConsistency:
     def __init__(self, view, readable_snapshots=lambda _: ()):
         self._view = view
         self._readable_snapshots = readable_snapshots
-        self._files = {}
-        self._reference = ReferenceState(view.committed)
+        self._file_identities = {}
+        self._reference_state = ReferenceState(view.committed)
         self.needless_transfer_count = 0
 
     def observe(self, fact):
@@ -54,11 +54,13 @@ class SnapshotConsistency:
             self._count_needless_transfer(fact.header, fact.message)
 
     def _check_purge(self, fact):
-        state_index = self._view.replicas[fact.node].state_index
+        state_index = self._view.replicas[fact.node].state_machine_index
         if fact.last_index > state_index:
             raise Violation(f"node {fact.node} purges its log up to {fact.last_index}, and has applied {state_index}")
         # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
-        covering_snapshots = [point for point in fact.snapshots if fact.last_index <= point[0] <= state_index]
+        covering_snapshots = [
+            index_and_term for index_and_term in fact.snapshots if fact.last_index <= index_and_term[0] <= state_index
+        ]
         if len(covering_snapshots) < 2:
             raise Violation(
                 f"node {fact.node} purges its log up to {fact.last_index}, with the snapshots {fact.snapshots}"
@@ -67,20 +69,20 @@ class SnapshotConsistency:
     def _check_install(self, fact):
         if (fact.index, fact.term) not in self._readable_snapshots(fact.node):
             raise Violation(f"{fact}, and no such snapshot can be read there")
-        committed = self._view.committed
-        if fact.index > len(committed) or committed[fact.index - 1].term != fact.term:
+        committed_entries = self._view.committed
+        if fact.index > len(committed_entries) or committed_entries[fact.index - 1].term != fact.term:
             raise Violation(f"{fact}, which is not committed")
 
     def _check_reported_snapshot(self, fact):
         snapshot = fact.snapshot
-        state_index = self._view.replicas[fact.node].state_index
+        state_index = self._view.replicas[fact.node].state_machine_index
         if snapshot.index > state_index:
             raise Violation(
                 f"node {fact.node} has a snapshot of {snapshot.index}, and has applied {state_index}: {snapshot}"
             )
         if fact.node in self._view.corrupted_nodes:
             return
-        point = (snapshot.index, snapshot.term)
+        index_and_term = (snapshot.index, snapshot.term)
         file_identity = (
             snapshot.chain,
             snapshot.size_bytes,
@@ -88,8 +90,10 @@ class SnapshotConsistency:
             snapshot.stamp_ms,
             snapshot.configuration,
         )
-        if self._files.setdefault(point, file_identity) != file_identity:
-            raise Violation(f"node {fact.node} has a different snapshot of {point} than other nodes: {snapshot}")
+        if self._file_identities.setdefault(index_and_term, file_identity) != file_identity:
+            raise Violation(
+                f"node {fact.node} has a different snapshot of {index_and_term} than other nodes: {snapshot}"
+            )
 
     def _check_load_request(self, fact):
         replica = self._view.replicas[fact.node]
@@ -99,13 +103,13 @@ class SnapshotConsistency:
             )
         if fact.index and replica.durable_term_at(fact.index) != fact.term:
             raise Violation(f"{fact}, which its log does not hold")
-        if fact.installed and fact.index <= replica.state_index:
-            raise Violation(f"{fact}, but its state machine is already at {replica.state_index}")
+        if fact.installed and fact.index <= replica.state_machine_index:
+            raise Violation(f"{fact}, but its state machine is already at {replica.state_machine_index}")
 
     def _check_loaded_state(self, fact):
-        if fact.last_index != self._view.replicas[fact.node].loaded_index:
+        if fact.last_index != self._view.replicas[fact.node].loaded_snapshot_index:
             raise Violation(f"node {fact.node} has loaded {fact.last_index}, which consensus did not request")
-        if fact.digest == self._reference.digest_at(fact.last_index):
+        if fact.digest == self._reference_state.digest_at(fact.last_index):
             self._view.corrupted_nodes.discard(fact.node)
         elif fact.node not in self._view.corrupted_nodes:
             raise Violation(f"node {fact.node} has loaded a state of {fact.last_index} that does not match the log")

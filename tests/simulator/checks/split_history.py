@@ -18,7 +18,7 @@ from tests.simulator.checks.facts import MessageSent, NodeBooted, ReadIndexRetur
 from tests.simulator.memory_files import MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
 
-WRITTEN_PREFIX = "/written/"
+WORKLOAD_KEY_PREFIX = "/written/"
 
 
 class KeySetState(NamedTuple):
@@ -31,7 +31,7 @@ EMPTY_STATE = KeySetState(0, frozenset())
 
 def key_set_state(machine):
     return KeySetState(
-        machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(WRITTEN_PREFIX))
+        machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(WORKLOAD_KEY_PREFIX))
     )
 
 
@@ -50,76 +50,82 @@ def stored_keys(disk, cluster_id):
 
 
 class SplitHistoryChecks:
-    """Receives the facts of `nodes`, a mapping by node ID. `check` compares their current states."""
+    """Receives the facts of `nodes`, a mapping by node ID. `check_current_states` compares their current states."""
 
     def __init__(self, nodes):
         self._nodes = nodes
-        self._start_counts = {}
+        self._boot_counts = {}
         """By node ID: the number of starts. Unlike the boot epoch, a reverted disk does not repeat it."""
-        self._read_leaders = {}
+        self._leadership_by_read_id = {}
         """By read ID: the leadership that has confirmed it."""
-        self._serving_under = {}
+        self._confirmed_leadership_by_node = {}
         self._applied_states = {}
         """By disk: the oldest applied state that the durable mark does not cover yet."""
         self._committed_states = {}
         """By disk: the newest state that the durable mark covers."""
-        self.comparisons = 0
+        self.comparison_count = 0
 
     def report_fact(self, fact):
         if isinstance(fact, NodeBooted):
-            self._start_counts[fact.node] = self._start_counts.get(fact.node, 0) + 1
-            self._serving_under.pop(fact.node, None)
+            self._boot_counts[fact.node] = self._boot_counts.get(fact.node, 0) + 1
+            self._confirmed_leadership_by_node.pop(fact.node, None)
             self._applied_states.pop(self._nodes[fact.node].disk, None)
         elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.ForwardReadReply):
-            self._read_leaders[fact.message.id] = self._leadership(fact.header.sender, fact.header.term)
+            self._leadership_by_read_id[fact.message.id] = self._leadership(fact.header.sender, fact.header.term)
         elif isinstance(fact, ReadIndexReturned) and fact.last_index >= 0:
             node = self._nodes[fact.node]
             own_leadership = self._leadership(fact.node, node.role.term)
-            self._serving_under[fact.node] = self._read_leaders.pop(
+            self._confirmed_leadership_by_node[fact.node] = self._leadership_by_read_id.pop(
                 (fact.node, node.boot_epoch, fact.read_id), own_leadership
             )
 
     def _leadership(self, leader_id, term):
-        return leader_id, term, self._start_counts.get(leader_id)
+        return leader_id, term, self._boot_counts.get(leader_id)
 
     def on_disk_reverted(self, disk):
         self._committed_states.pop(disk, None)
 
-    def check(self):
+    def check_current_states(self):
         states = {node: key_set_state(node.machine) for node in self._nodes.values() if node.is_up}
         serving_nodes = [
             node
             for node in states
             if node.is_ready
-            and self._serving_under.get(node.node_id) == self._leadership(node.role.leader_id, node.role.term)
+            and self._confirmed_leadership_by_node.get(node.node_id)
+            == self._leadership(node.role.leader_id, node.role.term)
         ]
-        for first, second in combinations(serving_nodes, 2):
-            if self._serving_under[first.node_id] == self._serving_under[second.node_id]:
-                self._compare(first.node_id, second.node_id, states[first], states[second])
+        for first_node, second_node in combinations(serving_nodes, 2):
+            if (
+                self._confirmed_leadership_by_node[first_node.node_id]
+                == self._confirmed_leadership_by_node[second_node.node_id]
+            ):
+                self._compare_states(first_node.node_id, second_node.node_id, states[first_node], states[second_node])
         for node, state in states.items():
-            self._check_committed(node, state)
+            self._check_committed_writes_kept(node, state)
 
-    def _compare(self, first, second, *states):
-        self.comparisons += 1
-        older, newer = sorted(states, key=lambda state: state.applied_index)
+    def _compare_states(self, first_node, second_node, *states):
+        self.comparison_count += 1
+        older_state, newer_state = sorted(states, key=lambda state: state.applied_index)
         differing_keys = (
-            older.keys - newer.keys if older.applied_index < newer.applied_index else older.keys ^ newer.keys
+            older_state.keys - newer_state.keys
+            if older_state.applied_index < newer_state.applied_index
+            else older_state.keys ^ newer_state.keys
         )
         if differing_keys:
             raise Violation(
-                f"two serving nodes differ: nodes {first} and {second}, at index {older.applied_index}, in "
-                f"{min(differing_keys)}"
+                f"two serving nodes differ: nodes {first_node} and {second_node}, at index "
+                f"{older_state.applied_index}, in {min(differing_keys)}"
             )
 
-    def _check_committed(self, node, state):
-        committed = self._committed_states.get(node.disk, EMPTY_STATE)
-        if state.applied_index >= committed.applied_index:
+    def _check_committed_writes_kept(self, node, state):
+        committed_state = self._committed_states.get(node.disk, EMPTY_STATE)
+        if state.applied_index >= committed_state.applied_index:
             self._require_keys(node, state.keys)
-            applied = self._applied_states.setdefault(node.disk, state)
-            if not node.disk.is_busy and node.disk.mark.read_mark().commit_index >= applied.applied_index:
+            applied_state = self._applied_states.setdefault(node.disk, state)
+            if not node.disk.is_busy and node.disk.mark.read_mark().commit_index >= applied_state.applied_index:
                 self._committed_states[node.disk] = self._applied_states.pop(node.disk)
 
-    def check_stopped(self, node, cluster_id):
+    def check_stopped_node(self, node, cluster_id):
         """Check that the disk of a stopped node still has its committed writes."""
         self._require_keys(node, stored_keys(node.disk, cluster_id))
 

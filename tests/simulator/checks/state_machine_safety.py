@@ -17,18 +17,19 @@ class StateMachineSafety:
         self._view = view
 
     def observe(self, fact):
-        replica, committed = self._view.replicas[fact.node], self._view.committed
+        replica, committed_entries = self._view.replicas[fact.node], self._view.committed
         first_index, expected_index = fact.entries[0].index, replica.delivered_index
-        if not expected_index or first_index == replica.state_index + 1:
+        if not expected_index or first_index == replica.state_machine_index + 1:
             # The state machine skips the entries that its snapshot covers.
-            expected_index = min(first_index - 1, replica.state_index)
+            expected_index = min(first_index - 1, replica.state_machine_index)
         for entry in fact.entries:
             expected_index += 1
             if entry.index != expected_index:
                 raise Violation(f"node {fact.node} receives index {entry.index} instead of {expected_index}")
-            if entry.index <= len(committed) and committed[entry.index - 1] != entry:
+            if entry.index <= len(committed_entries) and committed_entries[entry.index - 1] != entry:
                 raise Violation(
-                    f"state machine safety: node {fact.node} applies {entry}, others {committed[entry.index - 1]}"
+                    f"state machine safety: node {fact.node} applies {entry}, "
+                    f"others {committed_entries[entry.index - 1]}"
                 )
             if replica.durable_term_at(entry.index) != entry.term:
                 raise Violation(f"node {fact.node} applies {entry}, which is not on its own disk")

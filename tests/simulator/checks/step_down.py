@@ -22,8 +22,8 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.schedule import MS
 
-MAX_ELECTION_TIMEOUTS = 2
-SILENT_HEARTBEATS = 4
+STEP_DOWN_MAX_ELECTION_TIMEOUTS = 2
+PAUSE_THRESHOLD_HEARTBEATS = 4
 """A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
 
 
@@ -39,12 +39,12 @@ class _LeaderContacts:
     """The last contact with each peer during a leader's term."""
 
     def __init__(self, elected_at):
-        self.counted_from = elected_at
+        self.timeout_started_at = elected_at
         """Time before this moment does not count towards the bound."""
         self.last_heartbeat_at = elected_at
         self.last_contact_at = {}
         self.voter_set = None
-        """The configuration that has been active since `counted_from`."""
+        """The configuration that has been active since `timeout_started_at`."""
 
 
 class LeaderStepsDown:
@@ -55,9 +55,11 @@ class LeaderStepsDown:
     def __init__(self, view, timings):
         self._view = view
         self._now = timings.now
-        self._limit_us = (MAX_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms) * MS
-        self._pause_us = SILENT_HEARTBEATS * timings.heartbeat_ms * MS
-        self._leaders = {}
+        self._step_down_limit_us = (
+            STEP_DOWN_MAX_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms
+        ) * MS
+        self._pause_threshold_us = PAUSE_THRESHOLD_HEARTBEATS * timings.heartbeat_ms * MS
+        self._contacts_by_leader = {}
         self._pending_writes = {}
         """Writes that are not on the disk yet: when each was issued, by node."""
 
@@ -69,42 +71,42 @@ class LeaderStepsDown:
             self._pending_writes.get(fact.node, {}).pop(fact.write.seq, None)
         elif isinstance(fact, NodeBooted):
             self._pending_writes.pop(fact.node, None)
-            self._leaders.pop(fact.node, None)
+            self._contacts_by_leader.pop(fact.node, None)
         elif isinstance(fact, RoleReported):
             if fact.role.role != "leader":
-                self._leaders.pop(fact.node, None)
-            elif fact.node not in self._leaders:
-                self._leaders[fact.node] = _LeaderContacts(self._now())
+                self._contacts_by_leader.pop(fact.node, None)
+            elif fact.node not in self._contacts_by_leader:
+                self._contacts_by_leader[fact.node] = _LeaderContacts(self._now())
         elif isinstance(fact, MessageReceived):
             self._record_contact(fact)
         elif isinstance(fact, MessageSent | MessageNotSent) and isinstance(fact.message, peer.Heartbeat):
             self._check_heartbeat(fact.header.sender)
 
     def _record_contact(self, fact):
-        leader = self._leaders.get(fact.node)
+        leader = self._contacts_by_leader.get(fact.node)
         if leader is not None and fact.header.term == self._view.replicas[fact.node].term:
             leader.last_contact_at[fact.header.sender] = fact.received_at
 
     def _check_heartbeat(self, node):
-        leader, now = self._leaders.get(node), self._now()
+        leader, now = self._contacts_by_leader.get(node), self._now()
         if leader is None:
             return
-        if now - leader.last_heartbeat_at > self._pause_us:
-            leader.counted_from = now
+        if now - leader.last_heartbeat_at > self._pause_threshold_us:
+            leader.timeout_started_at = now
         leader.last_heartbeat_at = now
         _, voter_set = self._view.configurations.newest(self._view.replicas[node].log)
         if voter_set != leader.voter_set:
-            leader.voter_set, leader.counted_from = voter_set, now
+            leader.voter_set, leader.timeout_started_at = voter_set, now
         quorum_contact_at = voter_set.quorum_value({**leader.last_contact_at, node: now})
-        if now - max(leader.counted_from, quorum_contact_at) > self._limit_us:
+        if now - max(leader.timeout_started_at, quorum_contact_at) > self._step_down_limit_us:
             raise Violation(
                 f"node {node} is still leader {self._format_age(quorum_contact_at)} after a quorum was last heard"
             )
         oldest_write_at = min(self._pending_writes.get(node, {}).values(), default=now)
-        if now - max(leader.counted_from, oldest_write_at) > self._limit_us:
+        if now - max(leader.timeout_started_at, oldest_write_at) > self._step_down_limit_us:
             raise Violation(
                 f"node {node} is still leader {self._format_age(oldest_write_at)} after an unfinished disk write began"
             )
 
-    def _format_age(self, time):
-        return f"{(self._now() - time) // MS} ms"
+    def _format_age(self, event_at):
+        return f"{(self._now() - event_at) // MS} ms"

@@ -22,7 +22,7 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, 
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 
-_FIELDS = {
+_RECORD_FIELD_INDEXES = {
     "value": VALUE,
     "version": VERSION,
     "mod_revision": MOD_REVISION,
@@ -31,8 +31,8 @@ _FIELDS = {
 }
 
 
-_DELETED = (None, 0)
-_RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
+_DELETED_VALUE_AND_LEASE = (None, 0)
+_COMPARISON_OPERATORS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
 
 def check_transactions(operations, archive):
@@ -69,14 +69,23 @@ def check_transactions(operations, archive):
 
 
 def _check_real_time_order(operations):
-    successful = [completed for completed in operations if completed.outcome == OK]
-    responses = deque(sorted((completed.returned_at, completed.revision) for completed in successful))
+    successful_operations = [
+        successful_operation for successful_operation in operations if successful_operation.outcome == OK
+    ]
+    responses = deque(
+        sorted(
+            (successful_operation.returned_at, successful_operation.revision)
+            for successful_operation in successful_operations
+        )
+    )
     highest_revision = 0
-    for completed in sorted(successful, key=lambda operation: operation.invoked_at):
-        while responses[0][0] < completed.invoked_at:
+    for successful_operation in sorted(successful_operations, key=lambda operation: operation.invoked_at):
+        while responses[0][0] < successful_operation.invoked_at:
             highest_revision = max(highest_revision, responses.popleft()[1])
-        if completed.kind == "txn" and completed.revision < highest_revision:
-            raise Violation(f"revision {highest_revision} was returned before this transaction began: {completed}")
+        if successful_operation.kind == "txn" and successful_operation.revision < highest_revision:
+            raise Violation(
+                f"revision {highest_revision} was returned before this transaction began: {successful_operation}"
+            )
 
 
 class _BranchModel:
@@ -116,9 +125,9 @@ class _BranchModel:
     def _execute(self, steps):
         return tuple([getattr(self, f"_{name}")(*arguments) for name, *arguments in steps])
 
-    def _txn(self, conditions, then, otherwise=()):
+    def _txn(self, conditions, then_steps, else_steps=()):
         succeeded = all(map(self._is_condition_met, conditions))
-        return succeeded, self._execute(then if succeeded else otherwise)
+        return succeeded, self._execute(then_steps if succeeded else else_steps)
 
     def _is_condition_met(self, condition):
         if len(condition) > 3:
@@ -129,14 +138,14 @@ class _BranchModel:
         record = self._archive.record_at(key, self._previous_revision)
         if field == "exists":
             return (record is not None) is expected
-        return bool((0 if record is None else record[_FIELDS[field]]) == expected)
+        return bool((0 if record is None else record[_RECORD_FIELD_INDEXES[field]]) == expected)
 
-    def _is_comparison_met(self, field, relation, key, end, expected):
-        """Whether the comparison holds for the key or, if `end` is given, for every key in [key, end)."""
+    def _is_comparison_met(self, field, relation, key, end_key, expected):
+        """Whether the comparison holds for the key or, if `end_key` is given, for every key in [key, end)."""
         keys = (
             [key]
-            if end is None
-            else self._keys_in_range(self._archive.keys_at("", self._previous_revision), key, end or None)
+            if end_key is None
+            else self._keys_in_range(self._archive.keys_at("", self._previous_revision), key, end_key or None)
         )
         records = [self._archive.record_at(range_key, self._previous_revision) for range_key in keys] or [None]
         return all(self._does_record_match(record, field, relation, expected) for record in records)
@@ -145,22 +154,22 @@ class _BranchModel:
     def _does_record_match(record, field, relation, expected):
         """Whether the comparison holds for a record. An absent key has no value, and all its other fields are 0."""
         if record is None:
-            return field != "value" and _RELATIONS[relation](0, expected)
-        return _RELATIONS[relation](record[_FIELDS[field]], expected)
+            return field != "value" and _COMPARISON_OPERATORS[relation](0, expected)
+        return _COMPARISON_OPERATORS[relation](record[_RECORD_FIELD_INDEXES[field]], expected)
 
     @staticmethod
-    def _keys_in_range(keys, start, end):
+    def _keys_in_range(keys, start_key, end_key):
         """The keys in [start, end)."""
         return [
             key
             for key in keys
-            if key_bytes(start) <= key_bytes(key) and (end is None or key_bytes(key) < key_bytes(end))
+            if key_bytes(start_key) <= key_bytes(key) and (end_key is None or key_bytes(key) < key_bytes(end_key))
         ]
 
     def _current_record(self, key):
         return self._archive.record_at(key, self._revision if key in self._changes else self._previous_revision)
 
-    def _put(self, key, value, _prev=False, lease=0, keep_value=False, keep_lease=False):
+    def _put(self, key, value, _return_previous=False, lease=0, keep_value=False, keep_lease=False):
         old_record = self._current_record(key)
         if keep_value:
             value = old_record[VALUE]
@@ -170,15 +179,15 @@ class _BranchModel:
     def _delete(self, key):
         if self._current_record(key) is None:
             return 0, None
-        self._changes[key] = _DELETED
+        self._changes[key] = _DELETED_VALUE_AND_LEASE
         return 1, None
 
-    def _delete_range(self, start, end, prev):
-        keys = self._keys_in_range(self._archive.keys_at("", self._previous_revision), start, end)
-        self._changes.update(dict.fromkeys(keys, _DELETED))
+    def _delete_range(self, start_key, end_key, return_previous):
+        keys = self._keys_in_range(self._archive.keys_at("", self._previous_revision), start_key, end_key)
+        self._changes.update(dict.fromkeys(keys, _DELETED_VALUE_AND_LEASE))
         return len(keys), tuple(
             [self._archive.record_at(key, self._previous_revision) for key in keys]
-        ) if prev else None
+        ) if return_previous else None
 
     def _allocate_id(self, counter, count):
         old_record = self._current_record(COUNTERS_PREFIX + counter)
@@ -194,17 +203,17 @@ class _BranchModel:
         prefix,
         limit=None,
         keys_only=False,
-        start="",
-        end=None,
+        start_key="",
+        end_key=None,
         _revision=None,
         order="key",
         descending=False,
         *extra_arguments,
     ):
         keys = {*self._archive.keys_at(prefix, self._previous_revision), *self._changes}
-        keys = self._keys_in_range([key for key in keys if has_prefix(key, prefix)], start, end)
+        keys = self._keys_in_range([key for key in keys if has_prefix(key, prefix)], start_key, end_key)
         records = [record for record in map(self._current_record, sorted(keys, key=key_bytes)) if record is not None]
-        sort_field = {**_FIELDS, "key": KEY}[order]
+        sort_field = {**_RECORD_FIELD_INDEXES, "key": KEY}[order]
         records.sort(
             key=lambda record: key_bytes(record[KEY]) if sort_field == KEY else record[sort_field], reverse=descending
         )

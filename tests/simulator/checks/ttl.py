@@ -32,15 +32,15 @@ class TtlNeverEarly:
         self._drift_factor = 1 - drift_ppm / 1_000_000
         self._deadlines = {}
         self._ttl_ms = {}
-        self._indeterminate_grants = set()
+        self._keys_with_indeterminate_grant = set()
         """Keys with a grant of unknown outcome."""
         self._granted_values = {}
         """The value of each key's last acknowledged grant."""
-        self._indeterminate_values = set()
+        self._keys_with_unknown_value = set()
         """Keys that may have a different value, now or later."""
         self.live_read_count = 0
         self.expired_read_count = 0
-        self.cleared_read_count = 0
+        self.cleared_ttl_read_count = 0
 
     def observe(self, fact):
         """A key may be absent only after its deadline."""
@@ -64,23 +64,23 @@ class TtlNeverEarly:
             self._granted_values[operation.key] = _written_value(operation)
         elif operation.kind in ("put", "compare_and_swap"):
             self._granted_values.pop(operation.key, None)
-            if operation.key not in self._indeterminate_grants:
+            if operation.key not in self._keys_with_indeterminate_grant:
                 self._deadlines[operation.key] = FOREVER
 
     def _record_indeterminate_write(self, write):
         """The write may have been applied, or may still be applied."""
         if write.ttl_ms is None or _written_value(write) != self._granted_values.get(write.key):
-            self._indeterminate_values.add(write.key)
+            self._keys_with_unknown_value.add(write.key)
         if write.ttl_ms is not None:
-            self._indeterminate_grants.add(write.key)
-            was_cleared = self._deadlines.get(write.key) == FOREVER
-            if was_cleared or write.ttl_ms < self._ttl_ms.get(write.key, 0):
+            self._keys_with_indeterminate_grant.add(write.key)
+            was_ttl_cleared = self._deadlines.get(write.key) == FOREVER
+            if was_ttl_cleared or write.ttl_ms < self._ttl_ms.get(write.key, 0):
                 self._deadlines.pop(write.key, None)
 
     def _check_failed_swap(self, swap):
         """A swap that expects the current value must succeed until the deadline."""
         deadline = self._deadlines.get(swap.key, 0)
-        if swap.key in self._indeterminate_values or self._granted_values.get(swap.key) != swap.args[1]:
+        if swap.key in self._keys_with_unknown_value or self._granted_values.get(swap.key) != swap.args[1]:
             return
         if swap.returned_at < deadline:
             raise Violation(f"swap failed {(deadline - swap.returned_at) / MS} ms before its deadline: {swap}")
@@ -88,7 +88,7 @@ class TtlNeverEarly:
     def _check_renewal(self, grant):
         deadline = self._deadlines.get(grant.key, 0)
         if (
-            grant.key in self._indeterminate_values
+            grant.key in self._keys_with_unknown_value
             or self._granted_values.get(grant.key) != grant.args[1]
             or grant.result[3]
         ):
@@ -101,7 +101,7 @@ class TtlNeverEarly:
         deadline = self._deadlines.get(read.key, 0)
         self.expired_read_count += is_absent
         self.live_read_count += not is_absent
-        self.cleared_read_count += deadline == FOREVER
+        self.cleared_ttl_read_count += deadline == FOREVER
         if is_absent and deadline == FOREVER:
             raise Violation(f"a key expired although its TTL was cleared: {read}")
         if is_absent and read.returned_at < deadline:

@@ -37,15 +37,15 @@ class ReplicaView:
         self.term = 0
         self.delivered_index = 0
         """The last index delivered to the state machine in this boot, or 0."""
-        self.loaded_index = 0
+        self.loaded_snapshot_index = 0
         """The index of the snapshot that the node was instructed to load in this boot, or 0."""
         self.purged_index = 0
         """The durable log starts after this index."""
 
     @property
-    def state_index(self):
+    def state_machine_index(self):
         """The highest index given to the state machine, as an entry or in a snapshot."""
-        return max(self.delivered_index, self.loaded_index)
+        return max(self.delivered_index, self.loaded_snapshot_index)
 
     def term_at(self, index):
         """Term of the entry at `index` in consensus' log, 0 if there is none."""
@@ -64,14 +64,14 @@ def _apply_write(log, write):
         log.append(entry.term)
 
 
-def _apply_install(log, log_start, committed):
+def _apply_snapshot_install(log, log_start, committed_terms):
     """Fill the log with the committed entries up to the snapshot's index. Keep later entries only if the log already
     has the snapshot's last entry.
     """
     index = log_start.index
     if not (len(log) >= index and log[index - 1] == log_start.term):
         log.clear()
-    log[:index] = committed[:index]
+    log[:index] = committed_terms[:index]
 
 
 class ClusterView:
@@ -107,12 +107,12 @@ class ClusterView:
             replica = self.replicas[fact.node]
             replica.purged_index = fact.index
             if fact.installed:
-                committed = [entry.term for entry in self.committed[: fact.index]]
-                _apply_install(replica.durable_log, fact, committed)
+                committed_terms = [entry.term for entry in self.committed[: fact.index]]
+                _apply_snapshot_install(replica.durable_log, fact, committed_terms)
                 # Consensus appends nothing during an installation.
-                _apply_install(replica.log, fact, committed)
+                _apply_snapshot_install(replica.log, fact, committed_terms)
         elif isinstance(fact, SnapshotRequested):
-            self.replicas[fact.node].loaded_index = 0
+            self.replicas[fact.node].loaded_snapshot_index = 0
         elif isinstance(fact, DiskInherited):
             # The votes and acknowledgements of the predecessor remain valid.
             replica, predecessor = self.replicas[fact.node], self.replicas[fact.predecessor]
@@ -124,7 +124,7 @@ class ClusterView:
         elif isinstance(fact, NodeBooted):
             replica = self.replicas[fact.node]
             replica.log = replica.durable_log.copy()
-            replica.role, replica.term, replica.delivered_index, replica.loaded_index = (
+            replica.role, replica.term, replica.delivered_index, replica.loaded_snapshot_index = (
                 "follower",
                 replica.hard_state.term,
                 0,
@@ -134,11 +134,11 @@ class ClusterView:
     def observe_after_checks(self, fact):
         """Update the state that the checks compare a fact with, after all of them have seen it."""
         if isinstance(fact, SnapshotLoadRequested):
-            self.replicas[fact.node].loaded_index = fact.index
+            self.replicas[fact.node].loaded_snapshot_index = fact.index
         elif isinstance(fact, EntriesDelivered):
             self.replicas[fact.node].delivered_index = fact.entries[-1].index
-            known_count = len(self.committed)
-            new_entries = [entry for entry in fact.entries if entry.index > known_count]
+            known_committed_count = len(self.committed)
+            new_entries = [entry for entry in fact.entries if entry.index > known_committed_count]
             self.committed += new_entries
             for entry in new_entries:
                 if entry.kind == KIND_CONFIGURATION:

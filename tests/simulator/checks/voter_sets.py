@@ -61,18 +61,18 @@ class ConfigurationHistory:
 
     def newest(self, log, max_index=None):
         """The index and voters of a log's newest configuration, optionally up to `max_index`. Index 0 means none."""
-        end = len(log) if max_index is None else min(max_index, len(log))
+        last_index = len(log) if max_index is None else min(max_index, len(log))
         for entry_index, term, voter_set in reversed(self._entries):
-            if entry_index <= end and log[entry_index - 1] == term:
+            if entry_index <= last_index and log[entry_index - 1] == term:
                 return entry_index, voter_set
         return 0, self._founders
 
     def active_since(self, log, index):
         """Every configuration that has been active in this log since its last index was `index`."""
         first_index, voter_set = self.newest(log, index)
-        later_sets = [
-            later_set
-            for entry_index, term, later_set in self._entries
+        later_voter_sets = [
+            later_voter_set
+            for entry_index, term, later_voter_set in self._entries
             if first_index < entry_index <= len(log) and log[entry_index - 1] == term
         ]
-        return [voter_set, *later_sets]
+        return [voter_set, *later_voter_sets]

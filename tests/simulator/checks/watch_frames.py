@@ -41,7 +41,7 @@ class WatchFrames:
     def __init__(self, _view):
         self.split_frame_count = 0
         """Frames that ended inside a revision."""
-        self.early_mark_count = 0
+        self.stale_progress_mark_count = 0
         """Progress marks below the subscription's position, sent by a node that had not reached it yet."""
         self._subscriptions = {}
 
@@ -55,15 +55,17 @@ class WatchFrames:
             _check_events(subscription, events, last_revision, has_more, fact.watch)
             self.split_frame_count += has_more
         else:
-            mark = fact.result[1]
-            self.early_mark_count += mark < subscription.complete_revision
-            _check_progress_mark(subscription, mark, fact.watch)
+            progress_revision = fact.result[1]
+            self.stale_progress_mark_count += progress_revision < subscription.complete_revision
+            _check_progress_mark(subscription, progress_revision, fact.watch)
 
 
-def _check_progress_mark(subscription, mark, watch):
-    if subscription.is_revision_partial and mark >= subscription.revision:
-        raise Violation(f"{mark} is marked complete before the rest of revision {subscription.revision}: {watch}")
-    subscription.complete_revision = max(subscription.complete_revision, mark)
+def _check_progress_mark(subscription, progress_revision, watch):
+    if subscription.is_revision_partial and progress_revision >= subscription.revision:
+        raise Violation(
+            f"{progress_revision} is marked complete before the rest of revision {subscription.revision}: {watch}"
+        )
+    subscription.complete_revision = max(subscription.complete_revision, progress_revision)
 
 
 def _check_events(subscription, events, last_revision, has_more, watch):

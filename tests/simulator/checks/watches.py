@@ -25,12 +25,12 @@ class WatchOrder:
 
     def __init__(self, _view):
         self.event_count = 0
-        self.mark_count = 0
+        self.progress_mark_count = 0
 
     def observe(self, fact):
         """Each delivery follows the previous one in revision order, and matches the watch's filters."""
         if isinstance(fact, WatchProgressReported):
-            self.mark_count += 1
+            self.progress_mark_count += 1
             if fact.revision < fact.watch.revision:
                 raise Violation(f"progress goes back to {fact.revision}: {fact.watch}")
             return
@@ -97,9 +97,9 @@ def check_watches(watches, archive):
         _compare_changes(
             [(change, tuple(map(_event_fields, events))) for change, events in watch.changes], expected, watch
         )
-        _check_marks(watch)
+        _check_progress_marks(watch)
         if watch.error:
-            _check_compacted(watch, archive)
+            _check_compacted_error(watch, archive)
 
 
 def _compare_changes(actual, expected, watch):
@@ -112,7 +112,7 @@ def _compare_changes(actual, expected, watch):
         raise Violation(f"{problem}: {extra_changes[0]}, {watch}")
 
 
-def _check_marks(watch):
+def _check_progress_marks(watch):
     """The events are already verified, so a mark was premature only if an event at or below it came later."""
     for delivered_count, revision in watch.progress_marks:
         if delivered_count < len(watch.changes) and watch.changes[delivered_count][0] <= revision:
@@ -121,10 +121,10 @@ def _check_marks(watch):
             )
 
 
-def _check_compacted(watch, archive):
+def _check_compacted_error(watch, archive):
     if not watch.compaction_revision:
         raise Violation(f"a watch failed with an unexpected error: {watch}")
-    if watch.compaction_revision not in archive.compactions:
+    if watch.compaction_revision not in archive.compaction_revisions:
         raise Violation(f"the store was never compacted to {watch.compaction_revision}: {watch}")
     if watch.revision >= watch.compaction_revision:
         raise Violation(
