@@ -75,14 +75,14 @@ def is_ip_address(address: str) -> bool:
 def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
     failures = {host: _dns_failures.get(host) for host in map(_parse_host, addresses)}
-    names = [
+    descriptions = [
         f"{host!r} ({failure.reason})"
         for host, failure in failures.items()
         if failure and failure.report_at <= time.monotonic()
     ]
-    if not names:
+    if not descriptions:
         return ""
-    return f"cannot resolve {', '.join(names)}: check the spelling and this host's DNS settings"
+    return f"cannot resolve {', '.join(descriptions)}: check the spelling and this host's DNS settings"
 
 
 def resolve_in_background(
@@ -90,13 +90,13 @@ def resolve_in_background(
     address: str,
     receiver: zmq.Socket[bytes],
     delay_s: float = 0.0,
-    preferred: str = "",
+    preferred_address: str = "",
 ) -> None:
     """Resolve `host:port` in a thread after `delay_s`, and send [address, literal address] to `receiver`.
 
     `receiver` may be closed in the meantime. The literal address is empty if none was found. If the name still resolves
-    to `preferred`, that is the result. Raises ValueError for an invalid host name, and RuntimeError if the process
-    cannot start another thread.
+    to `preferred_address`, that is the result. Raises ValueError for an invalid host name, and RuntimeError if the
+    process cannot start another thread.
     """
     if not _HOST_NAME.fullmatch(_parse_host(address)):
         raise ValueError("not a valid host name")
@@ -105,22 +105,24 @@ def resolve_in_background(
     receiver.connect(result_address)
     thread = threading.Thread(
         target=_run_resolver,
-        args=(context, address, result_address, delay_s, preferred),
+        args=(context, address, result_address, delay_s, preferred_address),
         name=f"resolve {address}",
         daemon=True,
     )
     try:
         thread.start()
     except RuntimeError:
-        with suppress(zmq.ZMQError), zmq.Socket(context, zmq.DEALER) as placeholder:
-            placeholder.bind(result_address)
+        with suppress(zmq.ZMQError), zmq.Socket(context, zmq.DEALER) as placeholder_socket:
+            placeholder_socket.bind(result_address)
         raise
 
 
-def _run_resolver(context: zmq.Context[Any], address: str, result_address: str, delay_s: float, preferred: str) -> None:
+def _run_resolver(
+    context: zmq.Context[Any], address: str, result_address: str, delay_s: float, preferred_address: str
+) -> None:
     time.sleep(delay_s)
-    resolved = resolve(address, preferred)
-    while not _send_result(context, result_address, [address.encode(), resolved.encode()]):
+    ip_address = resolve(address, preferred_address)
+    while not _send_result(context, result_address, [address.encode(), ip_address.encode()]):
         time.sleep(SOCKET_RETRY_S)
 
 
@@ -141,14 +143,14 @@ def _send_result(context: zmq.Context[Any], result_address: str, result: list[by
     return True
 
 
-def resolve(address: str, preferred: str = "") -> str:
-    """Resolve `host:port` to `preferred` if that is among its addresses, or else to the first to respond.
+def resolve(address: str, preferred_address: str = "") -> str:
+    """Resolve `host:port` to `preferred_address` if that is among its addresses, or else to the first to respond.
 
     Empty if none.
     """
     candidates = lookup(address)
-    if preferred in candidates:
-        return preferred
+    if preferred_address in candidates:
+        return preferred_address
     if len(candidates) <= 1:
         return next(iter(candidates), "")
     try:
@@ -189,20 +191,20 @@ def _format_ip(family: int, sockaddr: Any) -> str:
 def _find_first_responder(candidates: Mapping[str, tuple[int, Any]]) -> str:
     """Connect to all addresses concurrently. A ZeroMQ port greets every connection unless its process is stopped."""
     deadline = time.monotonic() + PROBE_TIMEOUT_S
-    with selectors.DefaultSelector() as selector, ExitStack() as stack:
+    with selectors.DefaultSelector() as selector, ExitStack() as exit_stack:
         for ip_address, (family, sockaddr) in candidates.items():
             with suppress(OSError):
-                probe = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                probe.setblocking(False)
+                probe_socket = exit_stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                probe_socket.setblocking(False)
                 # Windows reports a connection in progress as EWOULDBLOCK.
-                if probe.connect_ex(sockaddr) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
-                    selector.register(probe, selectors.EVENT_READ, (probe, ip_address))
+                if probe_socket.connect_ex(sockaddr) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
+                    selector.register(probe_socket, selectors.EVENT_READ, (probe_socket, ip_address))
         while selector.get_map() and (remaining_s := deadline - time.monotonic()) > 0:
-            for key, _ in selector.select(remaining_s):
-                probe, ip_address = key.data
-                selector.unregister(probe)
+            for selector_key, _ in selector.select(remaining_s):
+                probe_socket, ip_address = selector_key.data
+                selector.unregister(probe_socket)
                 with suppress(OSError):
-                    if probe.recv(1):
+                    if probe_socket.recv(1):
                         return str(ip_address)
     return ""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from danube_raft.node.readiness import NOT_CAUGHT_UP, fault_reasons, missing_member_reasons
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, fault_reasons, missing_member_reasons
 
 from .data_loss import find_history_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -109,7 +109,7 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     elif status.get("serves") is False:
         yield Finding(
             PROBLEM,
-            f"{node.name}: {NOT_CAUGHT_UP.partition(':')[0]}",
+            f"{node.name}: {NOT_CAUGHT_UP_MESSAGE.partition(':')[0]}",
             "wait for it to catch up; its log shows the progress",
         )
     elif node.member.get("reachable") is False:

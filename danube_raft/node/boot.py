@@ -45,7 +45,7 @@ class Boot(NamedTuple):
     keys: NodeKeys | None = None
     """None if the node has no cluster key: connections are then unauthenticated."""
 
-    sockets: str = ""
+    socket_dir: str = ""
     """The directory of the sockets between the processes."""
 
     def to_line(self) -> bytes:
@@ -54,17 +54,17 @@ class Boot(NamedTuple):
 
     @classmethod
     def from_line(cls, line: bytes) -> Self:
-        config, identity, founding, pid, read_only, replaces, keys, sockets = codec.unpack_with_maps(
+        config, identity, founding, pid, read_only, replaces, keys, socket_dir = codec.unpack_with_maps(
             bytes.fromhex(line.decode())
         )
         if keys is not None:
             cluster_keys, secret_key = keys
             keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster_keys), secret_key)
         founding = founding and FoundingRecord(*founding)
-        return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, sockets)
+        return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, socket_dir)
 
 
-def requested_founding(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
+def requested_founding_record(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
     """Return the record that a node stores if it accepts this PrepareInit."""
     return FoundingRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
 
@@ -79,7 +79,7 @@ def reply_to_prepare_init(
 
     The node confirms its earlier agreement and rejects any other. An invitation to its own cluster changes nothing.
     """
-    is_same_agreement = isinstance(message, peer.Invite) or founding == requested_founding(header, message)
+    is_same_agreement = isinstance(message, peer.Invite) or founding == requested_founding_record(header, message)
     if is_same_agreement and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
     reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"

@@ -21,15 +21,15 @@ from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.storage import snapshot_file
 
 NICENESS = 10
-BUFFER_BYTES = 1 << 16
+OUTPUT_BUFFER_BYTES = 1 << 16
 
 
 def convert(path: Path) -> None:
     """Write the converted snapshot to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
     cluster_id = snapshot_file.read_meta(path).cluster_id
-    size, chunks = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
-    with os.fdopen(sys.stdout.fileno(), "wb", BUFFER_BYTES, closefd=False) as output:
-        output.write(size.to_bytes(8))
+    database_bytes, chunks = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
+    with os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as output:
+        output.write(database_bytes.to_bytes(8))
         output.writelines(chunks)
 
 

@@ -33,7 +33,7 @@ PROCESSES = (LOG, CONSENSUS, KV)
 """The three core processes, in start order."""
 ETCD = "etcd"
 """The optional process that serves etcd clients. The other processes do not depend on it."""
-ETCD_LEVEL = 2
+ETCD_MIN_FEATURE_LEVEL = 2
 """The minimum feature level at which the etcd port listens."""
 PEER_SENT_BYTES = "peer_sent_bytes"
 PEER_RECEIVED_BYTES = "peer_received_bytes"

@@ -18,12 +18,12 @@ Stopwatch = Callable[[], int]
 Durations = tuple[int, float, float]
 """A summary of durations: (count, sum in ms, maximum in ms)."""
 
-BOUNDS_S = (
+BUCKET_BOUNDS_S = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 """Upper bounds of the buckets in seconds. One more bucket counts longer durations."""
 
-_BOUNDS_NS = tuple(round(bound * 1_000_000_000) for bound in BOUNDS_S)
+_BUCKET_BOUNDS_NS = tuple(round(bound * 1_000_000_000) for bound in BUCKET_BOUNDS_S)
 
 
 def null_stopwatch() -> int:
@@ -35,29 +35,29 @@ class Histogram:
     """Counts durations of one kind in buckets."""
 
     def __init__(self) -> None:
-        self._counts = [0] * (len(BOUNDS_S) + 1)
+        self._bucket_counts = [0] * (len(BUCKET_BOUNDS_S) + 1)
         self._sum_ns = 0
         self._max_ns = 0
-        self._last_totals = (0, 0)
+        self._totals_at_last_summary = (0, 0)
         """The count and the sum at the last `summarize_recent`."""
 
     def observe(self, duration_ns: int, count: int = 1) -> None:
         """Record a duration `count` times. The upper bound of a bucket is inclusive."""
-        self._counts[bisect_left(_BOUNDS_NS, duration_ns)] += count
+        self._bucket_counts[bisect_left(_BUCKET_BOUNDS_NS, duration_ns)] += count
         self._sum_ns += duration_ns * count
         if duration_ns > self._max_ns:  # noqa: PLR1730 -- without a call
             self._max_ns = duration_ns
 
     def summarize_recent(self) -> Durations:
         """Summarise the durations recorded since the last call."""
-        total_count = sum(self._counts)
-        (count, sum_ns), self._last_totals = self._last_totals, (total_count, self._sum_ns)
+        total_count = sum(self._bucket_counts)
+        (count, sum_ns), self._totals_at_last_summary = self._totals_at_last_summary, (total_count, self._sum_ns)
         max_ns, self._max_ns = self._max_ns, 0
         return total_count - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(max_ns / 1e6, 2)
 
     def report(self) -> HistogramCounts:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""
-        return {"counts": list(self._counts), "sum_s": self._sum_ns / 1_000_000_000}
+        return {"counts": list(self._bucket_counts), "sum_s": self._sum_ns / 1_000_000_000}
 
 
 SAMPLE_INTERVAL_MS = 5_000

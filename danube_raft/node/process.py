@@ -32,7 +32,7 @@ from danube_raft.wire.local import FailureReport
 
 log = logging.getLogger("danube_raft.process")
 
-LARGE_CHANGE_FACTOR = 2
+FREEZE_GC_THRESHOLD_FACTOR = 2
 """A change is large if it leaves more new objects than this multiple of the garbage collection threshold."""
 
 
@@ -50,7 +50,7 @@ def _freeze_heap() -> None:
     gc.collect()
 
 
-def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
+def _freeze_gc_survivors(phase: str, info: dict[str, int]) -> None:
     """Garbage collector callback that excludes objects from further collections once they have survived two.
 
     Otherwise every full collection would scan the whole state, which with three million keys pauses the process for
@@ -61,7 +61,7 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
     frozen before a collection can scan them.
     """
     has_survivors = phase == "stop" and info["generation"] > 0
-    if has_survivors or (phase == "start" and gc.get_count()[0] > LARGE_CHANGE_FACTOR * gc.get_threshold()[0]):
+    if has_survivors or (phase == "start" and gc.get_count()[0] > FREEZE_GC_THRESHOLD_FACTOR * gc.get_threshold()[0]):
         gc.freeze()
 
 
@@ -79,8 +79,8 @@ def run(process_name: str, boot: Boot) -> int:
     context = open_context()
     endpoints: dict[str, Endpoint] = {}
     try:
-        address = ipc_address(boot.sockets, boot.identity.boot_epoch)
-        handler = build_handler(process_name, boot, context, context, address, endpoints, True, _freeze_heap)
+        edge_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
+        handler = build_handler(process_name, boot, context, context, edge_address, endpoints, True, _freeze_heap)
         gc.collect()
         _freeze_heap()
         try:
@@ -120,7 +120,7 @@ def main() -> int:
         from danube_raft.node.etcd.process import serve  # noqa: PLC0415 -- the others do not need its libraries
 
         return serve(boot)
-    gc.callbacks.append(_freeze_survivors)
+    gc.callbacks.append(_freeze_gc_survivors)
     return run(process_name, boot)
 
 

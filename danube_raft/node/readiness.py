@@ -9,7 +9,7 @@ from __future__ import annotations
 from danube_raft.config import MIB
 from danube_raft.wire.status import CoreStatus
 
-NOT_CAUGHT_UP = (
+NOT_CAUGHT_UP_MESSAGE = (
     "this node has not caught up with a leader since it started: try another node, "
     "and check that a majority of the nodes are running"
 )

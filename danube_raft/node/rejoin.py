@@ -46,8 +46,8 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
     old_identity = data_dir.last_known_identity()
     configuration = _newest_configuration(data_dir)
     own_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
-    has_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
-    if not has_members and not set(config.seed_nodes) - {config.raft_address}:
+    has_other_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
+    if not has_other_members and not set(config.seed_nodes) - {config.raft_address}:
         raise Corrupt(
             f"{loss_reason}. No other node is known from which to catch up, so nothing was changed. If the cluster "
             "has other members, start this node with their addresses as seed_nodes. Otherwise, "
@@ -88,7 +88,7 @@ def _newest_configuration(data_dir: DataDir) -> Configuration:
                 _, payload = log_state.configurations[-1]
                 return unpack_configuration(payload)
     with suppress(Corrupt):
-        founding = data_dir.read_founding()
-        if founding is not None:
-            return unpack_configuration(founding.configuration)
+        founding_record = data_dir.read_founding()
+        if founding_record is not None:
+            return unpack_configuration(founding_record.configuration)
     return Configuration()

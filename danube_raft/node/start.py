@@ -51,7 +51,7 @@ from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
-ORPHANS_WAIT_MS = 10_000
+DATA_DIR_LOCK_WAIT_MS = 10_000
 """How long a new start waits for the lock, which the children of a killed supervisor hold until they detect its death.
 
 On a busy machine, a child that is still importing its modules needs seconds to do so."""
@@ -66,33 +66,33 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     If `inheritable` is true, child processes inherit the lock.
     """
     data_dir = DataDir(config.data_dir)
-    etcd_member = data_dir.etcd_member_dir()
+    etcd_member_dir = data_dir.etcd_member_dir()
     # This check precedes the lock, so that nothing is created in etcd's directory.
-    if etcd_member is not None and data_dir.is_new():
-        raise data_dir.etcd_data_error(etcd_member)
+    if etcd_member_dir is not None and data_dir.is_new():
+        raise data_dir.etcd_data_error(etcd_member_dir)
     if config.expect_data:
         data_dir.check_has_data()
-    data_dir.acquire(config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable)
+    data_dir.acquire(config.raft_address, config.client_address, wait_ms=DATA_DIR_LOCK_WAIT_MS, inheritable=inheritable)
     try:
-        if etcd_member is not None:
-            _check_store_beside_etcd(data_dir, etcd_member)
-        marker = AuthMarker(data_dir.path)
-        if config.is_exposed and marker.read():
-            raise marker.exposure_error()
+        if etcd_member_dir is not None:
+            _check_store_in_etcd_dir(data_dir, etcd_member_dir)
+        auth_marker = AuthMarker(data_dir.path)
+        if config.is_exposed and auth_marker.read():
+            raise auth_marker.exposure_error()
         ensure_identity(config, data_dir)
         yield data_dir
     finally:
         data_dir.release()
 
 
-def _check_store_beside_etcd(data_dir: DataDir, etcd_member: Path) -> None:
+def _check_store_in_etcd_dir(data_dir: DataDir, etcd_member_dir: Path) -> None:
     """Warn that an existing store does not use etcd's data. Raises ConfigInvalid if there is no store yet."""
     if not data_dir.has_store():
-        raise data_dir.etcd_data_error(etcd_member)
+        raise data_dir.etcd_data_error(etcd_member_dir)
     log.warning(
         "%s holds the data of etcd, which this node does not use: it serves only its own store. To convert "
         "etcd's data, run `danube-raft node recover --from` with a new data directory. Otherwise, move it away",
-        etcd_member,
+        etcd_member_dir,
     )
 
 
@@ -122,26 +122,26 @@ def ensure_cluster(
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
-    founding = data_dir.read_founding()
-    if founding is not None:
+    founding_record = data_dir.read_founding()
+    if founding_record is not None:
         raise ConfigInvalid(
             f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster "
-            f"{founding.cluster_id}: start it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
+            f"{founding_record.cluster_id}: start it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
         )
     data_dir.join_cluster(1 + secrets.randbelow(NODE_ID_LIMIT - 1))
     return True
 
 
-def _check_port(name: str, address: str) -> None:
+def _check_port_is_free(setting_name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
-    host, port = split_address(name, resolve_listen_address(address))
+    host, port = split_address(setting_name, resolve_listen_address(address))
     try:
         family, sockaddr = resolve_for_bind(host, port)
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(sockaddr)
+        with socket.socket(family, socket.SOCK_STREAM) as probe_socket:
+            probe_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe_socket.bind(sockaddr)
     except OSError as error:
-        raise errors.PortInUse(f"cannot listen on {address} ({name}): {error.strerror or error}") from None
+        raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
 
 
 def serve(config: Config, application_pipe: int | None = None) -> int:
@@ -152,7 +152,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     os.umask(0o077)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
-    descriptors = (stop_request.descriptor,)
+    stop_descriptors = (stop_request.descriptor,)
     systemd = Systemd(embedded=application_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
     paths: dict[str, Any] = {
@@ -170,16 +170,16 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
                 "this node has no cluster key: any client that can connect to %s can read and modify all data",
                 config.client_listen,
             )
-        _check_port("raft_listen", config.raft_listen)
-        _check_port("client_listen", config.client_listen)
+        _check_port_is_free("raft_listen", config.raft_listen)
+        _check_port_is_free("client_listen", config.client_listen)
         os.chdir(config.data_dir)
         view = NodeView()
         with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
             systemd.notify_status("waiting for its seed nodes")
-            if ensure_cluster(config, data_dir, descriptors, view, cluster_keys):
+            if ensure_cluster(config, data_dir, stop_descriptors, view, cluster_keys):
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
-                        config, data_dir, descriptors, view, cluster_keys, application_pipe is not None, systemd
+                        config, data_dir, stop_descriptors, view, cluster_keys, application_pipe is not None, systemd
                     ).run()
             return stop_request.exit_code
 

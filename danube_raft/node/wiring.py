@@ -40,7 +40,7 @@ from danube_raft.wire.local import ProgressReport
 if TYPE_CHECKING:
     from danube_raft.node.kv_server.handler import KvServer
 
-SET_ASIDE_FACTOR = 4
+RECLAIM_SPACE_THRESHOLD_FACTOR = 4
 """A node deletes set-aside files if free space falls below this multiple of `low_space_bytes`. With a large state, the
 disk counts as low on space earlier (`consensus/disk_space.py`)."""
 _EDGES = ((CONSENSUS, LOG), (CONSENSUS, KV))
@@ -57,7 +57,7 @@ def build_handler(
     boot: Boot,
     context: zmq.Context[Any],
     port_context: zmq.Context[Any],
-    address: EdgeAddress,
+    edge_address: EdgeAddress,
     endpoints: dict[str, Endpoint],
     is_own_process: bool,
     on_state_loaded: Callable[[], None] = lambda: None,
@@ -73,18 +73,18 @@ def build_handler(
     """
     epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
-    supervisor = endpoints[SUPERVISOR] = LocalEdge(context, address(SUPERVISOR, process_name), False, epoch)
-    for binder, connector in _EDGES:
-        if process_name in (binder, connector):
-            peer_process = connector if process_name == binder else binder
+    supervisor_edge = endpoints[SUPERVISOR] = LocalEdge(context, edge_address(SUPERVISOR, process_name), False, epoch)
+    for bind_side, connect_side in _EDGES:
+        if process_name in (bind_side, connect_side):
+            peer_process = connect_side if process_name == bind_side else bind_side
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
             endpoints[peer_process] = LocalEdge(
-                context, address(binder, connector), process_name == binder, epoch, linger_ms=0
+                context, edge_address(bind_side, connect_side), process_name == bind_side, epoch, linger_ms=0
             )
 
     def report_progress(activity: str = "") -> None:
         if is_own_process:
-            supervisor.send([ProgressReport(0, activity)])
+            supervisor_edge.send([ProgressReport(0, activity)])
         else:
             # Threads also receive on the supervisor socket, so only the loop may use it: it must track every use.
             on_progress()
@@ -107,11 +107,16 @@ def build_handler(
         endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
         return consensus
     handler = _build_kv_server(boot, counters, report_progress, is_own_process, on_state_loaded)
-    limit = ConnectionLimit(boot.config.connections_max)
+    connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
-        port_context, counters, handler.should_accept_key, AUTHENTICATION_FAILURE, limit, handler.is_trusted_key
+        port_context,
+        counters,
+        handler.should_accept_key,
+        AUTHENTICATION_FAILURE,
+        connection_limit,
+        handler.is_trusted_key,
     )
-    etcd_ipc_address = etcd_address(boot.sockets) if is_own_process and boot.config.etcd_listen else ""
+    etcd_ipc_address = etcd_address(boot.socket_dir) if is_own_process and boot.config.etcd_listen else ""
     port = endpoints[CLIENTS] = ClientPort(port_context, boot.config, counters, boot.keys, etcd_ipc_address)
     endpoints[ConnectionCounter.NAME] = ConnectionCounter(port_context, port.socket, counters)
     return handler
@@ -128,9 +133,9 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     data_dir, cluster_id = Path(boot.config.data_dir), boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", report_progress)
     mark_file = durable_mark.MarkFile(data_dir / durable_mark.FILE_NAME)
-    snapshots = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
-    snapshot_io = SnapshotIo(snapshots, cluster_id, partial(report_progress, ""))
-    min_free_bytes = SET_ASIDE_FACTOR * boot.config.low_space_bytes
+    snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
+    snapshot_io = SnapshotIo(snapshot_dir, cluster_id, partial(report_progress, ""))
+    min_free_bytes = RECLAIM_SPACE_THRESHOLD_FACTOR * boot.config.low_space_bytes
     return LogWriter(
         boot, store, mark_file, snapshot_io, time.perf_counter_ns, lambda: reclaim_space(data_dir, min_free_bytes)
     )
@@ -150,8 +155,8 @@ def _build_kv_server(
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
-    snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
-    files = SnapshotFiles(snapshots, counters, report_progress, on_state_loaded, boot.read_only)
+    snapshot_dir = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
+    snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
     start_job: forked_job.StartJob = forked_job.ForkedJob if is_own_process else forked_job.SlicedJob
-    marker = AuthMarker(Path(boot.config.data_dir))
-    return KvServer(boot, counters, files, start_job, time.perf_counter_ns, THIS_HOST, marker)
+    auth_marker = AuthMarker(Path(boot.config.data_dir))
+    return KvServer(boot, counters, snapshot_files, start_job, time.perf_counter_ns, THIS_HOST, auth_marker)

@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, PROCESSES
-from danube_raft.node.histogram import BOUNDS_S, Histogram
+from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor import metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire.status import CLIENT_CONNECTIONS, PEER_MESSAGES_UNSENT, ProcessStatus
@@ -77,20 +77,22 @@ def _render_metrics() -> Iterator[str]:
     yield (
         "A node serves these metrics at `/metrics` on its `health_listen` address and on its etcd port. Counters reset "
         "when their process restarts, and the metrics that a process reports are absent while it is down. The backup "
-        f"metrics require `backup_dir`, and the `{metrics.PREFIX}etcd_*` metrics require the etcd port."
+        f"metrics require `backup_dir`, and the `{metrics.METRIC_PREFIX}etcd_*` metrics require the etcd port."
     )
     yield (
         "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds "
-        f"of its buckets are {', '.join(f'{bound:g}' for bound in BOUNDS_S)} seconds and `+Inf`."
+        f"of its buckets are {', '.join(f'{bound:g}' for bound in BUCKET_BOUNDS_S)} seconds and `+Inf`."
     )
-    yield _render_metric_table([metric for metric in exported_metrics if metric.name.startswith(metrics.PREFIX)])
+    yield _render_metric_table([metric for metric in exported_metrics if metric.name.startswith(metrics.METRIC_PREFIX)])
     yield "## etcd-compatible metrics"
     yield (
         "These metrics have etcd's names, so that etcd's standard dashboard and alerts work unmodified. They are "
         "derived from the metrics above. The `grpc_server_*` metrics cover all clients, including those that do not "
         "use gRPC."
     )
-    yield _render_metric_table([metric for metric in exported_metrics if not metric.name.startswith(metrics.PREFIX)])
+    yield _render_metric_table(
+        [metric for metric in exported_metrics if not metric.name.startswith(metrics.METRIC_PREFIX)]
+    )
 
 
 def _render_metric_table(exported_metrics: list[ExportedMetric]) -> str:
@@ -104,7 +106,7 @@ def _render_metric_table(exported_metrics: list[ExportedMetric]) -> str:
 def _describe_metric(metric: ExportedMetric) -> str:
     """The help text. Where an alias names its original, the name is given as it is exposed."""
     suffix = "_total" if metric.type == "counter" else ""
-    return re.sub(rf"{metrics.PREFIX}\w+", rf"`\g<0>{suffix}`", metric.help)
+    return re.sub(rf"{metrics.METRIC_PREFIX}\w+", rf"`\g<0>{suffix}`", metric.help)
 
 
 def _render_alerts() -> Iterator[str]:

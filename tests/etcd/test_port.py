@@ -285,7 +285,7 @@ async def test_idle_watch_is_kept_alive_by_zero_credit_message(monkeypatch):
         one_way_requests = []
         monkeypatch.setattr(link, "send_one_way", lambda *request: one_way_requests.append(request))
         link._sweep_handle.cancel()
-        link._sweep()
+        link._sweep_timeouts()
         assert one_way_requests == [(b"", "watch_credit", watch_id, 0)]
     finally:
         link.close()

@@ -96,7 +96,7 @@ def test_batch_proposed_twice_is_applied_once():
     assert node.sent[local.Write] == 1, "a batch is appended only once per term"
 
 
-def test_proposed_write_is_uncertain_at_deadline():
+def test_proposed_write_fails_with_uncertain_error_at_deadline():
     node = SteppedNode()
     number = node.send("put", "/a", b"1", timeout_ms=300)
     node.paused = {LOG}
@@ -204,7 +204,7 @@ def test_wall_clock_jump_does_not_affect_ttl(jump_ms):
     assert node.call("get", "/t")[2] is None
 
 
-def test_node_pause_expires_no_lease():
+def test_process_pause_does_not_expire_leases():
     """Time during which the leader was paused does not count against any lease."""
     node = SteppedNode()
     node.call("put_with_ttl", "/t", b"x", 2_000)
@@ -303,7 +303,7 @@ def test_watch_without_keep_alive_is_closed_with_timeout():
     assert node.call("status")[2]["watchers"] == 0
 
 
-def test_watch_gets_progress_marks_for_other_keys():
+def test_watch_gets_progress_notifications_when_other_keys_change():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
@@ -326,7 +326,7 @@ def test_disconnect_closes_the_clients_watches():
     node.advance(node.config.watch_progress_ms + 1)
 
 
-def test_full_queue_closes_watch_and_retries_the_error():
+def test_full_client_queue_closes_watch_and_resends_overloaded_error():
     node = SteppedNode()
     watch = node.send("watch", "/a")
     node.settle()
@@ -440,7 +440,7 @@ def test_each_kind_of_bad_request_gets_its_error(body, error):
 
 
 @pytest.mark.parametrize("item", [b"\x01", b"\xc0", b"\x90", b"\x93\x01\xa0\xa0"])
-def test_body_of_non_requests_gets_one_error(item):
+def test_message_with_many_invalid_items_gets_one_error_reply(item):
     """Rejecting each item separately meant two million responses to one message, and no progress in the meantime."""
     node = SteppedNode()
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, item * (1_000_000 // len(item))), node.now)
@@ -462,7 +462,7 @@ def test_internal_value_error_is_not_a_bad_request(monkeypatch):
         node.settle()
 
 
-def test_requests_per_body_are_limited():
+def test_requests_per_client_message_are_limited():
     node = SteppedNode(replace(Config(), body_max_requests=3))
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 3), node.now)
     node.settle()
@@ -473,7 +473,7 @@ def test_requests_per_body_are_limited():
     assert node.call("get", "/a")[0] == 0
 
 
-def test_malformed_request_drops_only_rest_of_body():
+def test_malformed_request_drops_only_rest_of_its_client_message():
     node = SteppedNode()
     body = pack_request("put", 1, "/a", b"1") + pack_request("get", 2, "/a") + b"\xc1" + pack_request("get", 3, "/a")
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), node.now)

@@ -7,7 +7,7 @@ import pytest
 from danube_raft.node import process
 
 
-def test_loaded_state_is_frozen_before_collection():
+def test_loaded_state_is_frozen_before_garbage_collection():
     """With millions of keys the collection would take seconds, during which the process cannot report progress."""
     state = [[number] for number in range(1_000)]
     was_scanned = []
@@ -26,9 +26,9 @@ def test_loaded_state_is_frozen_before_collection():
 
 
 @pytest.mark.parametrize("generation", [1, 2])
-def test_collection_survivors_are_frozen(generation):
+def test_garbage_collection_survivors_are_frozen(generation):
     """With three million keys, each full collection would pause the process for 0.6 s."""
-    gc.callbacks.append(process._freeze_survivors)
+    gc.callbacks.append(process._freeze_gc_survivors)
     try:
         gc.collect()
         frozen_count = gc.get_freeze_count()
@@ -37,22 +37,22 @@ def test_collection_survivors_are_frozen(generation):
         assert gc.get_freeze_count() > frozen_count
         assert not [tracked for tracked in gc.get_objects() if tracked is survivors]
     finally:
-        gc.callbacks.remove(process._freeze_survivors)
+        gc.callbacks.remove(process._freeze_gc_survivors)
         gc.unfreeze()
 
 
-def test_objects_of_large_change_are_frozen():
+def test_large_allocation_burst_is_excluded_from_garbage_collection():
     """After a transaction that deletes 300,000 keys, a collection would delay other writes by another 0.1 s."""
     threshold = gc.get_threshold()[0]
     gc.collect()
     gc.disable()
-    gc.callbacks.append(process._freeze_survivors)
+    gc.callbacks.append(process._freeze_gc_survivors)
     try:
         for size, is_excluded in ((threshold, False), (3 * threshold, True)):
             objects = [[number] for number in range(size)]
             gc.collect(0)
             assert all(tracked is not objects for tracked in gc.get_objects()) == is_excluded
     finally:
-        gc.callbacks.remove(process._freeze_survivors)
+        gc.callbacks.remove(process._freeze_gc_survivors)
         gc.enable()
         gc.unfreeze()

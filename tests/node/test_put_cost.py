@@ -43,7 +43,7 @@ class CountingNode(ClusterNode):
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_put_stays_within_iteration_and_call_budget(role):
+def test_put_stays_within_loop_iteration_and_function_call_budget(role):
     cluster = SteppedCluster([CountingNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     # Until the cluster has reached its feature level, digests also cost iterations.

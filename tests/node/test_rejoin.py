@@ -36,7 +36,7 @@ def read_files(locked_dir):
     return {str(file): file.read_bytes() for file in sorted(locked_dir.path.rglob("*")) if file.is_file()}
 
 
-def test_intact_node_keeps_its_id(locked_dir):
+def test_node_with_intact_data_dir_keeps_its_id(locked_dir):
     before, identity = read_files(locked_dir), locked_dir.read_identity()
     ensure_identity(make_config(locked_dir, SEED), locked_dir)
     assert locked_dir.read_identity() == identity
@@ -63,7 +63,7 @@ def test_boot_record_lists_previous_node_ids_and_round_trips(locked_dir):
     assert Boot.from_line(boot.to_line()) == boot
 
 
-def test_known_members_allow_new_id_without_seeds(locked_dir):
+def test_node_without_seeds_gets_new_id_if_it_knows_other_members(locked_dir):
     """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
     founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
@@ -75,7 +75,7 @@ def test_known_members_allow_new_id_without_seeds(locked_dir):
 
 
 @pytest.mark.parametrize("seeds", [(), (MEMBER.raft_addr,)])
-def test_lone_node_fails_without_changing_files(locked_dir, seeds):
+def test_rejoin_without_other_nodes_fails_and_changes_no_files(locked_dir, seeds):
     before = read_files(locked_dir)
     with pytest.raises(Corrupt, match=f"^{LOSS_REASON}.*danube-raft node recover --data-dir {locked_dir.path}"):
         assign_new_id(make_config(locked_dir, *seeds), locked_dir, LOSS_REASON)
@@ -91,7 +91,7 @@ def test_corrupt_identity_file_changes_id_but_keeps_log(locked_dir, name):
     assert (locked_dir.path / "log" / "CURRENT").exists()
 
 
-def test_log_of_unknown_identity_is_set_aside(locked_dir, caplog):
+def test_log_is_moved_aside_if_node_identity_is_unknown(locked_dir, caplog):
     """After a recovery, two clusters may have entries with the same index and term."""
     for name in ("identity.json", "mark"):
         (locked_dir.path / name).write_text("damaged")

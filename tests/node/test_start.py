@@ -15,7 +15,7 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.start import _check_port, ensure_cluster, locked_data_dir
+from danube_raft.node.start import _check_port_is_free, ensure_cluster, locked_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 
 
@@ -59,7 +59,7 @@ def test_stop_before_locking_data_dir_is_logged(tmp_path):
 
 
 @pytest.mark.parametrize(("occupied_host", "is_free"), [("::1", True), ("127.0.0.1", False)])
-def test_port_check_uses_the_listen_address(monkeypatch, occupied_host, is_free):
+def test_startup_port_check_binds_the_listen_address(monkeypatch, occupied_host, is_free):
     if not has_ipv6():
         pytest.skip(NO_IPV6)
     FakeResolver(monkeypatch).addresses["host1"] = ["::1", "127.0.0.1"]
@@ -68,7 +68,7 @@ def test_port_check_uses_the_listen_address(monkeypatch, occupied_host, is_free)
         socket.create_server((occupied_host, 0), family=family) as occupant,
         nullcontext() if is_free else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
-        _check_port("raft_listen", f"host1:{occupant.getsockname()[1]}")
+        _check_port_is_free("raft_listen", f"host1:{occupant.getsockname()[1]}")
 
 
 def create_files(directory, *names):
@@ -97,7 +97,7 @@ def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags
 
 
 @pytest.mark.parametrize("name", ["default", "default.etcd", "data"])
-def test_new_store_above_etcd_directory_is_rejected(tmp_path, name):
+def test_new_store_in_parent_of_etcd_data_directory_is_rejected(tmp_path, name):
     create_files(tmp_path, f"{name}/member/snap/db", "another/file")
     before = sorted(tmp_path.rglob("*"))
     with (
@@ -117,7 +117,7 @@ def test_new_store_above_etcd_directory_is_rejected(tmp_path, name):
         ("default", OSError, False),
     ],
 )
-def test_unreadable_subdirectory_counts_only_with_etcd_name(tmp_path, monkeypatch, name, error, is_etcd):
+def test_unreadable_subdirectory_counts_as_etcd_data_only_with_etcd_name(tmp_path, monkeypatch, name, error, is_etcd):
     def exists(path):
         if tmp_path / name in path.parents:
             raise error
@@ -139,7 +139,7 @@ def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
     assert data_dir_module.DataDir(tmp_path).etcd_member_dir() == tmp_path / "member"
 
 
-def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
+def test_unbootstrapped_node_creates_no_store_next_to_etcd_data(tmp_path):
     config = load(flags={"data_dir": tmp_path})
     with locked_data_dir(config, inheritable=False):
         create_files(tmp_path, "member/snap/db")
@@ -160,7 +160,7 @@ def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
         ("a/b/member/snap/db", 0),
     ],
 )
-def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, caplog, file, warnings):
+def test_existing_store_next_to_etcd_data_opens_with_warning(tmp_path, monkeypatch, caplog, file, warnings):
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])
     monkeypatch.setattr(log, "propagate", False)

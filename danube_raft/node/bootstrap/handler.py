@@ -31,7 +31,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import SEEDS_MAX, Config, is_address
-from danube_raft.node.boot import requested_founding
+from danube_raft.node.boot import requested_founding_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
 from danube_raft.storage.data_dir import FOUNDING_MAX_BYTES, NODE_ID_LIMIT, DataDir
@@ -47,10 +47,10 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 
-PREPARE_INTERVAL_MS = 200
+PREPARE_INIT_RETRY_MS = 200
 LOG_INTERVAL_MS = 5_000
 SLOW_LOG_INTERVAL_MS = 10_000
-FREQUENT_LOG_LINES = 12
+LINES_BEFORE_SLOW_LOGGING = 12
 """How many times a reason is logged every `LOG_INTERVAL_MS`; from then on, every `SLOW_LOG_INTERVAL_MS`."""
 
 log = logging.getLogger("danube_raft.forming")
@@ -76,18 +76,18 @@ class Bootstrap(Handler):
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
-        self._seeds = Seeds(config.seed_nodes, self._own_member, has_keys=bool(config.cluster_key_file))
+        self._seeds = Seeds(config.seed_nodes, self._own_member, has_cluster_key=bool(config.cluster_key_file))
         self._should_join = config.join and not config.cluster_key_file
-        self._founding: FoundingRecord | None = None
+        self._founding_record: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
-        self._agreed_ids: set[int] = set()
+        self._agreed_node_ids: set[int] = set()
         self._rejections: dict[int, str] = {}
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
-        self._prepare_at = self._log_at = self._logged_count = self._now = 0
-        founding = data_dir.read_founding()
-        if founding is not None:
-            self._adopt_founding(founding)
+        self._send_prepare_init_at = self._next_log_at = self._reason_log_count = self._now = 0
+        founding_record = data_dir.read_founding()
+        if founding_record is not None:
+            self._adopt_founding_record(founding_record)
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process a request of another node, a reply of a seed, or a request that a link could not send."""
@@ -115,13 +115,13 @@ class Bootstrap(Handler):
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
                 self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
-        reasons = self._advance(now)
+        wait_reasons = self._take_next_step(now)
         if not self.done:
-            self._log_reason("; ".join(reasons), now)
+            self._log_wait_reason("; ".join(wait_reasons), now)
 
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
-        deadlines = [self._prepare_at, self._log_at, *[seed.probe_at for seed in self._seeds.others]]
+        deadlines = [self._send_prepare_init_at, self._next_log_at, *[seed.probe_at for seed in self._seeds.others]]
         return min(deadline for deadline in deadlines if deadline > self._now)
 
     # ---------------------------------------------------------------- requests of other nodes
@@ -142,8 +142,10 @@ class Bootstrap(Handler):
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        founding, own_member = self._founding, self._own_member
-        cluster_id, initialiser = (founding.cluster_id, founding.initialiser) if founding else (0, 0)
+        founding_record, own_member = self._founding_record, self._own_member
+        cluster_id, initialiser = (
+            (founding_record.cluster_id, founding_record.initialiser) if founding_record else (0, 0)
+        )
         return peer.NodeInfo(
             own_member.node_id,
             cluster_id,
@@ -157,62 +159,66 @@ class Bootstrap(Handler):
         )
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
-        requested_plan = requested_founding(header, message)
-        rejection = self._validate_founding(requested_plan) or self._describe_conflict(requested_plan)
-        if rejection is None and requested_plan != self._founding:
-            self._persist_founding(requested_plan)
+        requested_record = requested_founding_record(header, message)
+        rejection = self._validate_founding_record(requested_record) or self._describe_conflicting_agreement(
+            requested_record
+        )
+        if rejection is None and requested_record != self._founding_record:
+            self._persist_founding_record(requested_record)
             log.info(
                 "agreed to join cluster %d, which node %d is bootstrapping",
-                requested_plan.cluster_id,
-                requested_plan.initialiser,
+                requested_record.cluster_id,
+                requested_record.initialiser,
             )
-        return peer.PrepareInitReply(rejection is None, rejection or "", requested_plan.cluster_id)
+        return peer.PrepareInitReply(rejection is None, rejection or "", requested_record.cluster_id)
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        founding = FoundingRecord(
+        founding_record = FoundingRecord(
             message.cluster_id,
             header.sender,
             message.configuration,
             self._wall_clock_ms(),
             message.kind == LEARNER,
         )
-        reason = self._validate_invitation(founding) or ""
-        if not reason and self._founding is None:
-            self._persist_founding(founding)
+        reason = self._validate_invitation(founding_record) or ""
+        if not reason and self._founding_record is None:
+            self._persist_founding_record(founding_record)
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _validate_invitation(self, founding: FoundingRecord) -> str | None:
+    def _validate_invitation(self, founding_record: FoundingRecord) -> str | None:
         """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
-        if self._founding is not None and self._founding.cluster_id != founding.cluster_id:
-            return f"node {self._own_member.node_id} has already agreed to join cluster {self._founding.cluster_id}"
-        members = unpack_configuration(founding.configuration).members
-        if len(founding.configuration) > FOUNDING_MAX_BYTES or founding.initialiser not in {
+        if self._founding_record is not None and self._founding_record.cluster_id != founding_record.cluster_id:
+            return (
+                f"node {self._own_member.node_id} has already agreed to join cluster {self._founding_record.cluster_id}"
+            )
+        members = unpack_configuration(founding_record.configuration).members
+        if len(founding_record.configuration) > FOUNDING_MAX_BYTES or founding_record.initialiser not in {
             member.node_id for member in members
         }:
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _validate_founding(self, requested_plan: FoundingRecord) -> str | None:
+    def _validate_founding_record(self, requested_record: FoundingRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
         if (
-            len(requested_plan.configuration) > FOUNDING_MAX_BYTES
-            or requested_plan.cluster_id == 0
-            or requested_plan.initialiser == 0
+            len(requested_record.configuration) > FOUNDING_MAX_BYTES
+            or requested_record.cluster_id == 0
+            or requested_record.initialiser == 0
         ):
             return "the bootstrap request is invalid"
         try:
-            configuration = unpack_configuration(requested_plan.configuration)
+            configuration = unpack_configuration(requested_record.configuration)
         except Malformed as error:
             return f"the configuration cannot be read: {error}"
         members = configuration.members
-        ids = [member.node_id for member in members]
+        member_ids = [member.node_id for member in members]
         if (
             configuration.outgoing
-            or len(set(ids)) != len(ids)
-            or len(ids) > SEEDS_MAX
-            or configuration.voters != tuple(ids)
+            or len(set(member_ids)) != len(member_ids)
+            or len(member_ids) > SEEDS_MAX
+            or configuration.voters != tuple(member_ids)
         ):
             return f"the initial configuration must contain only voters, and at most {SEEDS_MAX}"
         for member in members:
@@ -223,99 +229,103 @@ class Bootstrap(Handler):
                 f"the configuration does not include {_describe_member(self._own_member)}, "
                 "or has different addresses for it"
             )
-        if requested_plan.initialiser not in ids or requested_plan.initialiser == self._own_member.node_id:
+        if requested_record.initialiser not in member_ids or requested_record.initialiser == self._own_member.node_id:
             return (
-                f"the bootstrap initiator, node {requested_plan.initialiser}, "
+                f"the bootstrap initiator, node {requested_record.initialiser}, "
                 "is not another member of the configuration"
             )
         return None
 
-    def _describe_conflict(self, requested_plan: FoundingRecord) -> str | None:
-        founding = self._founding
-        if founding is None or founding == requested_plan:
+    def _describe_conflicting_agreement(self, requested_record: FoundingRecord) -> str | None:
+        founding_record = self._founding_record
+        if founding_record is None or founding_record == requested_record:
             return None
-        if founding.initialiser == self._own_member.node_id > requested_plan.initialiser:
+        if founding_record.initialiser == self._own_member.node_id > requested_record.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
         return (
-            f"node {self._own_member.node_id} has already agreed to join cluster {founding.cluster_id}, "
-            f"which node {founding.initialiser} is bootstrapping"
+            f"node {self._own_member.node_id} has already agreed to join cluster {founding_record.cluster_id}, "
+            f"which node {founding_record.initialiser} is bootstrapping"
         )
 
     # ---------------------------------------------------------------- replies of seeds
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
-        founding = self._founding
-        if founding is None or founding.initialiser == self._own_member.node_id:
+        founding_record = self._founding_record
+        if founding_record is None or founding_record.initialiser == self._own_member.node_id:
             return
-        if info.initialised and info.cluster_id == founding.cluster_id:
-            self._join(founding)
-        elif info.node_id == founding.initialiser and info.cluster_id != founding.cluster_id:
+        if info.initialised and info.cluster_id == founding_record.cluster_id:
+            self._join_cluster(founding_record)
+        elif info.node_id == founding_record.initialiser and info.cluster_id != founding_record.cluster_id:
             # This reply postdates the agreement, because an agreement makes the replies to all earlier requests stale.
             log.info(
                 "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
-                founding.cluster_id,
+                founding_record.cluster_id,
             )
-            self._founding, self._members = None, ()
+            self._founding_record, self._members = None, ()
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
-        founding = self._founding
+        founding_record = self._founding_record
         if (
-            founding is None
-            or founding.initialiser != self._own_member.node_id
-            or reply.cluster_id != founding.cluster_id
+            founding_record is None
+            or founding_record.initialiser != self._own_member.node_id
+            or reply.cluster_id != founding_record.cluster_id
         ):
             return
         if reply.promised:
-            self._agreed_ids.add(node_id)
+            self._agreed_node_ids.add(node_id)
         else:
             self._rejections[node_id] = reply.reason
 
     # ---------------------------------------------------------------- steps
 
-    def _advance(self, now: int) -> list[str]:
+    def _take_next_step(self, now: int) -> list[str]:
         """Take the next possible step. Returns what the node waits for."""
-        founding = self._founding
+        founding_record = self._founding_record
         running_nodes = self._seeds.running_nodes(now)
-        if running_nodes and (founding is None or founding.initialiser == self._own_member.node_id):
+        if running_nodes and (founding_record is None or founding_record.initialiser == self._own_member.node_id):
             return self._join_running_cluster(running_nodes)
-        if founding is None:
+        if founding_record is None:
             return self._await_seeds(now)
-        if founding.initialiser != self._own_member.node_id:
-            return [self._describe_initialiser_wait(founding, now)]
-        if self._seeds.contradicts(self._members):
+        if founding_record.initialiser != self._own_member.node_id:
+            return [self._describe_initialiser_wait(founding_record, now)]
+        if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
             obstacles = self._seeds.obstacles(now)
             if obstacles:
                 return obstacles
-            self._create_founding(now)
+            self._create_founding_record(now)
         return self._collect_agreements(now)
 
     def _join_running_cluster(self, running_nodes: list[peer.NodeInfo]) -> list[str]:
         """Join the cluster of the seeds, if this node may. Returns what it waits for."""
-        newest = max(running_nodes, key=lambda info: info.configuration_index)
-        rival = next((info for info in running_nodes if info.cluster_id != newest.cluster_id), None)
-        if rival is not None:
+        newest_info = max(running_nodes, key=lambda info: info.configuration_index)
+        other_cluster_node = next((info for info in running_nodes if info.cluster_id != newest_info.cluster_id), None)
+        if other_cluster_node is not None:
             reason = (
-                f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {rival.raft_addr} to cluster "
-                f"{rival.cluster_id}: waiting for all seed nodes to belong to one cluster"
+                f"{newest_info.raft_addr} belongs to cluster {newest_info.cluster_id} and "
+                f"{other_cluster_node.raft_addr} to cluster {other_cluster_node.cluster_id}: "
+                "waiting for all seed nodes to belong to one cluster"
             )
             return [reason]
-        if not newest.configuration_index:
-            return [f"waiting for {newest.raft_addr} (node {newest.node_id}) to elect a leader"]
-        configuration = unpack_configuration(newest.configuration)
+        if not newest_info.configuration_index:
+            return [f"waiting for {newest_info.raft_addr} (node {newest_info.node_id}) to elect a leader"]
+        configuration = unpack_configuration(newest_info.configuration)
         has_member_address = any(member.raft_addr == self._own_member.raft_addr for member in configuration.members)
         if not (self._should_join or has_member_address):
             reason = (
-                f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. "
-                f"To add it: danube-raft members add {self._own_member.raft_addr} --endpoints {newest.client_addr}"
+                f"cluster {newest_info.cluster_id} is already running at {newest_info.raft_addr}, "
+                "and this node is not a member. "
+                f"To add it: danube-raft members add {self._own_member.raft_addr} --endpoints {newest_info.client_addr}"
             )
             return [reason]
-        packed = pack_configuration(Configuration(configuration.members))
-        founding = FoundingRecord(newest.cluster_id, newest.node_id, packed, self._wall_clock_ms())
-        self._persist_founding(founding)
-        self._join(founding)
+        packed_configuration = pack_configuration(Configuration(configuration.members))
+        founding_record = FoundingRecord(
+            newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
+        )
+        self._persist_founding_record(founding_record)
+        self._join_cluster(founding_record)
         return []
 
     def _await_seeds(self, now: int) -> list[str]:
@@ -326,61 +336,73 @@ class Bootstrap(Handler):
         obstacles = self._seeds.obstacles(now)
         if obstacles:
             return obstacles
-        bound_node = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
+        node_with_cluster = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
         members = self._seeds.members()
-        initialiser_id = members[0].node_id if bound_node is None else bound_node.leader_id or bound_node.node_id
+        initialiser_id = (
+            members[0].node_id
+            if node_with_cluster is None
+            else node_with_cluster.leader_id or node_with_cluster.node_id
+        )
         if initialiser_id != self._own_member.node_id:
             initialiser_name = next(
                 (_describe_member(member) for member in members if member.node_id == initialiser_id),
                 f"node {initialiser_id}",
             )
             return [f"waiting for {initialiser_name} to bootstrap the cluster"]
-        self._create_founding(now)
+        self._create_founding_record(now)
         return self._collect_agreements(now)
 
-    def _create_founding(self, now: int) -> None:
+    def _create_founding_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
-        packed = pack_configuration(Configuration(self._seeds.members()))
-        self._persist_founding(FoundingRecord(cluster_id, self._own_member.node_id, packed, self._wall_clock_ms()))
-        self._prepare_at = now
+        packed_configuration = pack_configuration(Configuration(self._seeds.members()))
+        self._persist_founding_record(
+            FoundingRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
+        )
+        self._send_prepare_init_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
     def _collect_agreements(self, now: int) -> list[str]:
         """Request the missing agreements. If all members have agreed, join the cluster."""
-        founding = self._founding
-        assert founding is not None
+        founding_record = self._founding_record
+        assert founding_record is not None
         pending_members = [
-            member for member in self._members if member != self._own_member and member.node_id not in self._agreed_ids
+            member
+            for member in self._members
+            if member != self._own_member and member.node_id not in self._agreed_node_ids
         ]
         if not pending_members:
-            self._join(founding)
+            self._join_cluster(founding_record)
             return []
-        if now >= self._prepare_at:
-            self._prepare_at = now + PREPARE_INTERVAL_MS
+        if now >= self._send_prepare_init_at:
+            self._send_prepare_init_at = now + PREPARE_INIT_RETRY_MS
             for member in pending_members:
                 seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
-                    prepare = peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)
-                    self._send(seed.edge, member.node_id, prepare)
+                    prepare_init = peer.PrepareInit(
+                        founding_record.cluster_id, founding_record.configuration, founding_record.wall_ms
+                    )
+                    self._send(seed.edge, member.node_id, prepare_init)
         return [self._describe_pending_member(member, now) for member in pending_members]
 
-    def _persist_founding(self, founding: FoundingRecord) -> None:
-        self._data_dir.save_founding(founding)
-        self._adopt_founding(founding)
+    def _persist_founding_record(self, founding_record: FoundingRecord) -> None:
+        self._data_dir.save_founding(founding_record)
+        self._adopt_founding_record(founding_record)
         self._seeds.cancel_requests(self._now)
 
-    def _adopt_founding(self, founding: FoundingRecord) -> None:
-        self._founding = founding
-        self._members = unpack_configuration(founding.configuration).members
-        self._agreed_ids.clear()
+    def _adopt_founding_record(self, founding_record: FoundingRecord) -> None:
+        self._founding_record = founding_record
+        self._members = unpack_configuration(founding_record.configuration).members
+        self._agreed_node_ids.clear()
         self._rejections.clear()
 
-    def _join(self, founding: FoundingRecord) -> None:
-        self._data_dir.join_cluster(founding.cluster_id)
+    def _join_cluster(self, founding_record: FoundingRecord) -> None:
+        self._data_dir.join_cluster(founding_record.cluster_id)
         self.done = True
         self.wait_reason = ""
         log.info(
-            "joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_describe_member, self._members))
+            "joined cluster %d with members %s",
+            founding_record.cluster_id,
+            ", ".join(map(_describe_member, self._members)),
         )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
@@ -395,8 +417,8 @@ class Bootstrap(Handler):
         rejection = self._rejections.get(member.node_id)
         return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
 
-    def _describe_initialiser_wait(self, founding: FoundingRecord, now: int) -> str:
-        member = next(member for member in self._members if member.node_id == founding.initialiser)
+    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:
+        member = next(member for member in self._members if member.node_id == founding_record.initialiser)
         seed = self._seeds.find_by_node_id(member.node_id)
         reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
         if seed is not None and seed.is_recent(now):
@@ -410,13 +432,15 @@ class Bootstrap(Handler):
             )
         return f"{reason}; it is not responding"
 
-    def _log_reason(self, reason: str, now: int) -> None:
+    def _log_wait_reason(self, reason: str, now: int) -> None:
         if reason != self.wait_reason:
-            self.wait_reason, self._logged_count = reason, 0
-        elif now < self._log_at:
+            self.wait_reason, self._reason_log_count = reason, 0
+        elif now < self._next_log_at:
             return
-        self._logged_count += 1
-        self._log_at = now + (LOG_INTERVAL_MS if self._logged_count <= FREQUENT_LOG_LINES else SLOW_LOG_INTERVAL_MS)
+        self._reason_log_count += 1
+        self._next_log_at = now + (
+            LOG_INTERVAL_MS if self._reason_log_count <= LINES_BEFORE_SLOW_LOGGING else SLOW_LOG_INTERVAL_MS
+        )
         log.info("%s", reason)
 
 

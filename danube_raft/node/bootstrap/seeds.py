@@ -35,7 +35,7 @@ class Seed:
         self.is_self = is_self
         self.info: NodeInfo | None = None
         self.probe_at = 0
-        self._received_at = 0
+        self._reply_received_at = 0
         self._nonce = 0
 
     def record_request(self, nonce: int, now: int) -> None:
@@ -53,23 +53,23 @@ class Seed:
         if not self._nonce or info.nonce != self._nonce:
             return False
         self.cancel_request(now)
-        self.info, self._received_at = info, now
+        self.info, self._reply_received_at = info, now
         return True
 
     def is_recent(self, now: int) -> bool:
         """Whether the last reply is recent enough for a decision."""
-        return self.info is not None and now - self._received_at <= REPLY_MAX_AGE_MS
+        return self.info is not None and now - self._reply_received_at <= REPLY_MAX_AGE_MS
 
 
 class Seeds:
     """All seeds of the node `own_member`, in the order of its configuration."""
 
-    def __init__(self, addresses: tuple[str, ...], own_member: Member, has_keys: bool = False) -> None:
+    def __init__(self, addresses: tuple[str, ...], own_member: Member, has_cluster_key: bool = False) -> None:
         self.addresses = addresses
-        self._hint = ", with the same cluster key as this node" if has_keys else ""
+        self._cluster_key_hint = ", with the same cluster key as this node" if has_cluster_key else ""
         self._own_member = own_member
         self._seeds = [Seed(address, address == own_member.raft_addr) for address in addresses]
-        self._by_edge = {seed.edge: seed for seed in self._seeds}
+        self._seeds_by_edge = {seed.edge: seed for seed in self._seeds}
 
     @property
     def others(self) -> list[Seed]:
@@ -78,7 +78,7 @@ class Seeds:
 
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale."""
-        seed = self._by_edge[edge]
+        seed = self._seeds_by_edge[edge]
         if not seed.receive(info, now):
             return False
         seed.is_self = info.node_id == self._own_member.node_id
@@ -86,7 +86,7 @@ class Seeds:
 
     def on_send_failed(self, edge: str, now: int) -> None:
         """The link could not send a request."""
-        self._by_edge[edge].cancel_request(now)
+        self._seeds_by_edge[edge].cancel_request(now)
 
     def cancel_requests(self, now: int) -> None:
         """Accept only replies to requests sent after this call."""
@@ -122,7 +122,7 @@ class Seeds:
         members_by_id[self._own_member.node_id] = self._own_member
         return tuple([members_by_id[node_id] for node_id in sorted(members_by_id)])
 
-    def contradicts(self, members: tuple[Member, ...]) -> bool:
+    def contradicts_members(self, members: tuple[Member, ...]) -> bool:
         """Whether the replies received so far show that `members` differ from the nodes at the seed addresses."""
         current_members = self.members()
         have_all_replied = all(seed.info is not None for seed in self.others)
@@ -137,7 +137,7 @@ class Seeds:
             dns_failure = describe_dns_failures(silent_addresses)
             reasons.append(
                 f"waiting for {_join_with_and(silent_addresses)} to "
-                f"respond{f': {dns_failure}' if dns_failure else self._hint}"
+                f"respond{f': {dns_failure}' if dns_failure else self._cluster_key_hint}"
             )
         elif len(self.others) == len(self._seeds):
             reasons.append(
@@ -160,26 +160,26 @@ class Seeds:
 
     def _describe_duplicates(self) -> list[str]:
         """Seeds that lead to the same node, and nodes that advertise the same address."""
-        by_node: dict[int, list[str]] = {}
+        addresses_by_node: dict[int, list[str]] = {}
         for seed in self._seeds:
             if seed.is_self:
-                by_node.setdefault(self._own_member.node_id, []).append(seed.address)
+                addresses_by_node.setdefault(self._own_member.node_id, []).append(seed.address)
             elif seed.info is not None:
-                by_node.setdefault(seed.info.node_id, []).append(seed.address)
+                addresses_by_node.setdefault(seed.info.node_id, []).append(seed.address)
         reasons = [
             f"the seed nodes {_join_with_and(addresses)} are the same node ({node_id}): "
             "waiting for a list that names each node once"
-            for node_id, addresses in by_node.items()
+            for node_id, addresses in addresses_by_node.items()
             if len(addresses) > 1
         ]
-        by_address: dict[tuple[str, str], list[str]] = {}
+        node_ids_by_address: dict[tuple[str, str], list[str]] = {}
         for member in self.members():
-            by_address.setdefault(("raft_advertise", member.raft_addr), []).append(str(member.node_id))
-            by_address.setdefault(("client_advertise", member.client_addr), []).append(str(member.node_id))
+            node_ids_by_address.setdefault(("raft_advertise", member.raft_addr), []).append(str(member.node_id))
+            node_ids_by_address.setdefault(("client_advertise", member.client_addr), []).append(str(member.node_id))
         reasons += [
-            f"nodes {_join_with_and(nodes)} all advertise {address}: waiting for each to have its own {setting}"
-            for (setting, address), nodes in by_address.items()
-            if len(nodes) > 1
+            f"nodes {_join_with_and(node_ids)} all advertise {address}: waiting for each to have its own {setting}"
+            for (setting, address), node_ids in node_ids_by_address.items()
+            if len(node_ids) > 1
         ]
         return reasons
 

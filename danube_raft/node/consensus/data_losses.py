@@ -27,7 +27,7 @@ class DataLosses:
         self._nodes = nodes
         self._lost_acks: deque[tuple[int, int, int]] = deque(maxlen=MAX_LOST_ACKS)
         """Rows of time, node ID and entry index."""
-        self._conflicts: dict[int, tuple[int, int]] = {}
+        self._history_conflicts: dict[int, tuple[int, int]] = {}
         """By node ID: the time and the entry index of the conflict."""
 
     def record_lost_ack(self, node_id: int, index: int, now: int) -> None:
@@ -37,17 +37,17 @@ class DataLosses:
             "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
             self._nodes.describe_node(node_id),
             index,
-            self._nodes.describe_duplicates(node_id)
+            self._nodes.describe_cloned_nodes(node_id)
             or "Check its disk, and that no other node runs on a copy of its data",
             extra={"fields": {"peer": node_id, "match_index": index}},
         )
 
-    def record_check_result(self, node_id: int, conflict_index: int, now: int) -> None:
+    def record_history_check(self, node_id: int, conflict_index: int, now: int) -> None:
         """Record the result of a member's history check. `conflict_index` is 0 if there is no conflict."""
-        previous_conflict = self._conflicts.pop(node_id, None)
+        previous_conflict = self._history_conflicts.pop(node_id, None)
         if not conflict_index:
             return
-        self._conflicts[node_id] = (now, conflict_index)
+        self._history_conflicts[node_id] = (now, conflict_index)
         if previous_conflict is None:
             log.error(
                 "log conflict: entry %d of %s belongs to another history, so acknowledged writes may be missing "
@@ -64,7 +64,7 @@ class DataLosses:
             "lost_acks": [(now - recorded_at, node_id, index) for recorded_at, node_id, index in self._lost_acks],
             "history_conflicts": [
                 (now - recorded_at, node_id, index)
-                for node_id, (recorded_at, index) in self._conflicts.items()
+                for node_id, (recorded_at, index) in self._history_conflicts.items()
                 if is_member(node_id)
             ],
         }

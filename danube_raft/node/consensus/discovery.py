@@ -49,25 +49,25 @@ class Discovery:
         self._nodes = nodes
         self._prober = prober
         self._outbox = outbox
-        kind = LEARNER if boot.founding is not None and boot.founding.learner else VOTER
-        self._join = peer.Join(
-            kind,
+        member_kind = LEARNER if boot.founding is not None and boot.founding.learner else VOTER
+        self._join_message = peer.Join(
+            member_kind,
             self._config.raft_address,
             self._config.client_address,
             boot.replaces,
             self._identity.key,
             FEATURE_LEVEL,
         )
-        self._probe_at = self._join_at = 0
-        self._foreign_seeds: dict[str, tuple[int, bool]] = {}
+        self._next_probe_at = self._send_join_at = 0
+        self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
         and this cluster has not removed the seed."""
 
     @property
     def other_cluster(self) -> str:
         """Describe a seed that belongs to a rival cluster; empty if there is none."""
-        for address, (cluster_id, is_rival) in self._foreign_seeds.items():
-            if is_rival:
+        for address, (cluster_id, is_competing_cluster) in self._other_cluster_seeds.items():
+            if is_competing_cluster:
                 return (
                     f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; "
                     f"this node belongs to cluster {self._identity.cluster_id}"
@@ -75,7 +75,7 @@ class Discovery:
         return ""
 
     def next_timer(self) -> int:
-        return min(self._probe_at, self._join_at)
+        return min(self._next_probe_at, self._send_join_at)
 
     def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
@@ -83,65 +83,67 @@ class Discovery:
         Raises RemovedFromCluster or RaftStateLost.
         """
         if core.role != "leader":
-            self._check_membership(core)
+            self._raise_if_removed(core)
         self._send_probes(core, now)
         # An uncommitted configuration may be lost, and this node's membership with it.
-        newest = self._newest_configuration(core)
-        own_member = (newest if newest.members else self._nodes.configuration).member(self._identity.node_id)
-        own_addresses = (self._join.raft_addr, self._join.client_addr)
+        newest_configuration = self._newest_configuration(core)
+        own_member = (newest_configuration if newest_configuration.members else self._nodes.configuration).member(
+            self._identity.node_id
+        )
+        own_addresses = (self._join_message.raft_addr, self._join_message.client_addr)
         if own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses:
-            self._join_at = NEVER
+            self._send_join_at = NEVER
             return []
-        if now < self._join_at < NEVER:
+        if now < self._send_join_at < NEVER:
             return []
-        self._join_at = now + JOIN_INTERVAL_MS
-        joins = [(node_id, self._join) for node_id in self._nodes.addresses]
+        self._send_join_at = now + JOIN_INTERVAL_MS
+        join_messages = [(node_id, self._join_message) for node_id in self._nodes.addresses]
         if core.role == "leader":
             # The others must know its address to confirm the entry that changes it.
-            return [(self._identity.node_id, self._join), *joins]
+            return [(self._identity.node_id, self._join_message), *join_messages]
         if own_member is not None:
-            return joins
+            return join_messages
         for node_id, address in self._nodes.addresses.items():
-            self._prober.send(address, node_id, self._join)
+            self._prober.send(address, node_id, self._join_message)
         return []
 
     def _send_probes(self, core: Core, now: int) -> None:
         known_addresses = set(self._nodes.addresses.values())
-        targets = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
+        target_addresses = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
         if not core.leader_id:
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
-            targets |= known_addresses | {member.raft_addr for member in members}
-        targets.discard(self._config.raft_address)
+            target_addresses |= known_addresses | {member.raft_addr for member in members}
+        target_addresses.discard(self._config.raft_address)
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
         interval_ms = (
             SEED_PROBE_INTERVAL_MS if core.leader_id and not self._nodes.addresses_to_recheck else PROBE_INTERVAL_MS
         )
-        if not targets:
-            self._probe_at = NEVER
-        elif now >= self._probe_at or self._probe_at > now + interval_ms:
-            self._probe_at = now + interval_ms
-            for address in sorted(targets):
+        if not target_addresses:
+            self._next_probe_at = NEVER
+        elif now >= self._next_probe_at or self._next_probe_at > now + interval_ms:
+            self._next_probe_at = now + interval_ms
+            for address in sorted(target_addresses):
                 self._prober.probe(address)
 
     def receive(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._identity.cluster_id:
-            self._foreign_seeds.pop(address, None)
+            self._other_cluster_seeds.pop(address, None)
             if info.configuration_index:
                 self._nodes.record_remote_configuration(
                     info.configuration_index, unpack_configuration(info.configuration), address
                 )
-            self._nodes.record_responder(info.node_id, address)
+            self._nodes.record_probe_responder(info.node_id, address)
             self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
         elif info.initialised:
-            foreign_seed = (info.cluster_id, info.leader_id != 0 and not self._was_removed_at(core, address))
-            if self._foreign_seeds.get(address) != foreign_seed:
-                self._foreign_seeds[address] = foreign_seed
+            seed_cluster = (info.cluster_id, info.leader_id != 0 and not self._was_address_removed(core, address))
+            if self._other_cluster_seeds.get(address) != seed_cluster:
+                self._other_cluster_seeds[address] = seed_cluster
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
-    def _was_removed_at(self, core: Core, address: str) -> bool:
+    def _was_address_removed(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
         actions = [change.action for change in self._newest_configuration(core).history if change.raft_addr == address]
         return actions[-1:] == ["removed"]
@@ -185,23 +187,25 @@ class Discovery:
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        _, newest = max(core.committed_configuration, self._nodes.remote_configuration)
-        return newest
+        _, newest_configuration = max(core.committed_configuration, self._nodes.remote_configuration)
+        return newest_configuration
 
-    def _check_membership(self, core: Core) -> None:
+    def _raise_if_removed(self, core: Core) -> None:
         node_id = self._identity.node_id
-        newest = self._newest_configuration(core)
-        if newest.member(node_id) is not None:
+        newest_configuration = self._newest_configuration(core)
+        if newest_configuration.member(node_id) is not None:
             return
         # Just after a start, the node may not yet have learned that any of its log is committed.
-        _, committed = core.committed_configuration
-        if committed.member(node_id) is None and not was_removed(node_id, newest):
+        _, committed_configuration = core.committed_configuration
+        if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
-        successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
-        if successor is not None:
+        replacement_member = next(
+            (member for member in newest_configuration.members if member.raft_addr == self._config.raft_address), None
+        )
+        if replacement_member is not None:
             raise RaftStateLost(
-                f"node {node_id} was replaced by node {successor.node_id}, which started at the same address while "
-                "this data directory was missing"
+                f"node {node_id} was replaced by node {replacement_member.node_id}, which started at the same "
+                "address while this data directory was missing"
             )
         raise RemovedFromCluster(
             f"{self._config.raft_address} (node {node_id}) was removed from cluster {self._identity.cluster_id}. "

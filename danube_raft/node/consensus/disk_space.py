@@ -5,8 +5,9 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
 - Such a node rejects its own clients' commands that need more space before proposing them (`kv_server/admission.py`).
   The check cannot happen at apply time, because a command must have the same result on every replica, however full
   its disk is.
-- A leader that is low on space transfers leadership to a voter that is not, at most once per `TRANSFER_INTERVAL_MS`. If
-  there is no such voter, the leader reports the condition in its heartbeats, and every node rejects those commands.
+- A leader that is low on space transfers leadership to a voter that is not, at most once per
+  `LEADER_TRANSFER_INTERVAL_MS`. If there is no such voter, the leader reports the condition in its heartbeats, and
+  every node rejects those commands.
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
   be committed (`Core.passive_commit_index`).
@@ -22,8 +23,8 @@ from danube_raft.config import MIB, Config
 from danube_raft.raft.core import Core
 from danube_raft.wire.local import DiskSpaceStatus
 
-TRANSFER_INTERVAL_MS = 60_000
-TRANSFER_RETRY_MS = 1_000
+LEADER_TRANSFER_INTERVAL_MS = 60_000
+LEADER_TRANSFER_RETRY_MS = 1_000
 """The retry delay when no voter could take over leadership."""
 
 log = logging.getLogger("danube_raft.space")
@@ -32,51 +33,54 @@ log = logging.getLogger("danube_raft.space")
 class DiskSpace:
     """Tracks this node's free disk space.
 
-    `snapshot_bytes` is the size of the last snapshot. `on_transfer` is called with the reason for a transfer.
+    `last_snapshot_bytes` is the size of the last snapshot. `on_leader_transfer` is called with the reason for a
+    transfer.
     """
 
-    def __init__(self, config: Config, on_transfer: Callable[[str, int], None]) -> None:
-        self._on_transfer = on_transfer
+    def __init__(self, config: Config, on_leader_transfer: Callable[[str, int], None]) -> None:
+        self._on_leader_transfer = on_leader_transfer
         self.is_low = False
         self.free_bytes: int | None = None
-        self.snapshot_bytes = 0
+        self.last_snapshot_bytes = 0
         self._low_space_bytes = config.low_space_bytes
-        self._transfer_at = 0
-        self._last_reported = (False, -1)
+        self._next_leader_transfer_at = 0
+        self._last_reported_status = (False, -1)
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
-        required_bytes = max(self._low_space_bytes, 2 * self.snapshot_bytes)
+        required_bytes = max(self._low_space_bytes, 2 * self.last_snapshot_bytes)
         is_low = free_bytes < required_bytes + (required_bytes // 8 if self.is_low else 0)
         if is_low is not self.is_low:
             self.is_low = is_low
-            fields = {"free_bytes": free_bytes, "wanted_bytes": required_bytes}
+            log_fields = {"free_bytes": free_bytes, "wanted_bytes": required_bytes}
             if is_low:
                 log.warning(
                     "the disk is nearly full (%d MiB free, %d MiB needed): rejecting writes that need more space. "
                     "Free disk space.",
                     free_bytes // MIB,
                     required_bytes // MIB,
-                    extra={"fields": fields},
+                    extra={"fields": log_fields},
                 )
             else:
                 log.info(
                     "the disk has enough space again (%d MiB free)",
                     free_bytes // MIB,
-                    extra={"fields": fields},
+                    extra={"fields": log_fields},
                 )
 
     def tick(self, core: Core, now: int) -> list[DiskSpaceStatus]:
         """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.is_low
-        if self.is_low and core.role == "leader" and now >= self._transfer_at:
+        if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
-            self._transfer_at = now + (TRANSFER_INTERVAL_MS if rejection is None else TRANSFER_RETRY_MS)
+            self._next_leader_transfer_at = now + (
+                LEADER_TRANSFER_INTERVAL_MS if rejection is None else LEADER_TRANSFER_RETRY_MS
+            )
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
-                self._on_transfer("because its disk is nearly full", now)
+                self._on_leader_transfer("because its disk is nearly full", now)
         space_status = (self.is_low or core.leader_low_space or core.passive, core.passive_commit_index)
-        if space_status == self._last_reported:
+        if space_status == self._last_reported_status:
             return []
-        self._last_reported = space_status
+        self._last_reported_status = space_status
         return [DiskSpaceStatus(*space_status)]

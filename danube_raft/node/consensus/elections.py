@@ -22,24 +22,24 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 
-HISTORY_LINES_MAX = 20
+RECENT_EVENTS_MAX = 20
 """The number of lines that `diagnostics` returns."""
-CAUSE_WINDOW_MS = 3_000
+CAUSE_MAX_AGE_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
-ROUND_TRIPS_MAX = 20
+ROUND_TRIP_SAMPLES_MAX = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
 
 log = logging.getLogger("danube_raft.consensus")
 
 
-class _Cause(NamedTuple):
+class _LeaderChangeCause(NamedTuple):
     """An event that may explain a leadership change, and when it happened."""
 
     time_ms: int
     description: str
 
 
-_NO_CAUSE = _Cause(-CAUSE_WINDOW_MS, "")
+_NO_CAUSE = _LeaderChangeCause(-CAUSE_MAX_AGE_MS, "")
 
 
 def _format_seconds(ms: int) -> str:
@@ -50,37 +50,37 @@ class Elections:
     """Tracks leadership changes and their causes."""
 
     def __init__(self, config: Config, node_id: int, nodes: KnownNodes) -> None:
-        self.changes = 0
+        self.leader_change_count = 0
         """The number of leader changes."""
         self._config = config
         self._node_id = node_id
         self._nodes = nodes
         self._leader_id = self._term = 0
         """The last known leader, and its term."""
-        self._leader_loss: _Cause | None = None
+        self._leader_loss: _LeaderChangeCause | None = None
         """When and why the leader was lost; None while there is a leader."""
-        self._last_pause = self._last_transfer = _NO_CAUSE
+        self._last_process_pause = self._last_leader_transfer = _NO_CAUSE
         """The time and description of the last pause and of the last transfer."""
-        self._disconnected_at = -1
+        self._leader_disconnected_at = -1
         """When the connection to the leader was last closed."""
-        self._lines: deque[tuple[int, int, str, str]] = deque(maxlen=HISTORY_LINES_MAX)
+        self._recent_events: deque[tuple[int, int, str, str]] = deque(maxlen=RECENT_EVENTS_MAX)
 
     # ---------------------------------------------------------------- possible causes
 
-    def record_pause(self, pause_ms: int, now: int) -> None:
+    def record_process_pause(self, pause_ms: int, now: int) -> None:
         """Record that this process did not run for `pause_ms`."""
-        self._last_pause = _Cause(
+        self._last_process_pause = _LeaderChangeCause(
             now, f"its process was paused or starved of CPU for {_format_seconds(pause_ms)} or more"
         )
 
-    def record_disconnect(self, node_id: int, now: int) -> None:
+    def record_peer_disconnect(self, node_id: int, now: int) -> None:
         """Record that the connection to `node_id` was closed or refused."""
         if node_id == self._leader_id:
-            self._disconnected_at = now
+            self._leader_disconnected_at = now
 
-    def record_transfer(self, reason: str, now: int) -> None:
+    def record_leader_transfer(self, reason: str, now: int) -> None:
         """Record that this leader has started a leadership transfer."""
-        self._last_transfer = _Cause(now, f"it handed over leadership {reason}")
+        self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}")
 
     def record_election_message(self, term: int, message: peer.Message, now: int) -> None:
         """Record an election message. Messages of an election that is already decided are ignored."""
@@ -88,24 +88,28 @@ class Elections:
             isinstance(message, peer.RequestVote) and message.transfer and term > self._term
         )
         if is_transfer and self._leader_id != self._node_id:
-            self._last_transfer = _Cause(now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership")
+            self._last_leader_transfer = _LeaderChangeCause(
+                now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership"
+            )
         elif is_transfer:
-            self._last_transfer = _Cause(now, self._last_transfer.description or "it handed over leadership")
+            self._last_leader_transfer = _LeaderChangeCause(
+                now, self._last_leader_transfer.description or "it handed over leadership"
+            )
 
     def record_heartbeat_reply(self, now: int) -> None:
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
-        if self._is_after_pause(now):
-            self._last_pause = _NO_CAUSE
+        if self._is_after_process_pause(now):
+            self._last_process_pause = _NO_CAUSE
 
-    def _is_after_pause(self, time_ms: int) -> bool:
-        return time_ms > self._last_pause.time_ms + 2 * self._config.heartbeat_ms
+    def _is_after_process_pause(self, time_ms: int) -> bool:
+        return time_ms > self._last_process_pause.time_ms + 2 * self._config.heartbeat_ms
 
     # ---------------------------------------------------------------- changes
 
     def on_role_change(self, core: Core, role: local.Role, now: int) -> None:
         """Process a change of this node's role, term or leader."""
         if self._leader_loss is None and (role.leader_id, role.term) != (self._leader_id, self._term):
-            self._leader_loss = _Cause(now, self._explain_change(core, now))
+            self._leader_loss = _LeaderChangeCause(now, self._explain_leader_change(core, now))
             if self._leader_id == self._node_id:
                 self._log_event(
                     "lost",
@@ -115,38 +119,42 @@ class Elections:
                 )
         if not role.leader_id or self._leader_loss is None:
             return
-        (lost_at, cause), self._leader_loss = self._leader_loss, None
-        name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
+        (leader_lost_at, cause), self._leader_loss = self._leader_loss, None
+        leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
         if not self._leader_id:
-            self._log_event("found", role.term, f"{name} is the leader in term {role.term}: {cause}", now)
+            self._log_event("found", role.term, f"{leader_name} is the leader in term {role.term}: {cause}", now)
         elif role.term == self._term:
             self._log_event(
                 "kept",
                 role.term,
-                f"{name} is still the leader, after {_format_seconds(now - lost_at)} without a known leader: {cause}",
+                f"{leader_name} is still the leader, after {_format_seconds(now - leader_lost_at)} "
+                f"without a known leader: {cause}",
                 now,
             )
         else:
             prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
-            text = f"{name} was elected for term {role.term} within {_format_seconds(now - lost_at)}: {prefix}{cause}"
+            text = (
+                f"{leader_name} was elected for term {role.term} within {_format_seconds(now - leader_lost_at)}: "
+                f"{prefix}{cause}"
+            )
             self._log_event("elected", role.term, text, now)
-        self.changes += role.leader_id != self._leader_id
+        self.leader_change_count += role.leader_id != self._leader_id
         self._leader_id, self._term = role.leader_id, role.term
-        self._last_transfer = self._last_pause = _NO_CAUSE
+        self._last_leader_transfer = self._last_process_pause = _NO_CAUSE
 
-    def _explain_change(self, core: Core, now: int) -> str:
+    def _explain_leader_change(self, core: Core, now: int) -> str:
         if not self._leader_id:
             return "it is the first leader that this node has seen since it started"
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
-        if now - self._last_transfer.time_ms < CAUSE_WINDOW_MS and not has_transfer_failed:
-            return self._last_transfer.description
-        was_paused = now - self._last_pause.time_ms < CAUSE_WINDOW_MS
+        if now - self._last_leader_transfer.time_ms < CAUSE_MAX_AGE_MS and not has_transfer_failed:
+            return self._last_leader_transfer.description
+        was_paused = now - self._last_process_pause.time_ms < CAUSE_MAX_AGE_MS
         if was_leader:
-            return self._last_pause.description if was_paused else self._explain_step_down(core, now)
-        if was_paused and not self._is_after_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
-            return f"this node missed the leader's heartbeats because {self._last_pause.description}"
+            return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
+        if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
+            return f"this node missed the leader's heartbeats because {self._last_process_pause.description}"
         return self._explain_leader_loss(now)
 
     def _explain_step_down(self, core: Core, now: int) -> str:
@@ -161,7 +169,7 @@ class Elections:
         # An unreachable minority is not the cause: it may have been down for days.
         if 2 * len(unreachable_ids) >= len(voters):
             return " and ".join(
-                self._describe_silence(voter_id, now)
+                self._describe_silent_node(voter_id, now)
                 if self._nodes.is_silent(voter_id, now)
                 else f"{self._nodes.describe_node(voter_id)} is not receiving its messages"
                 for voter_id in unreachable_ids
@@ -172,26 +180,29 @@ class Elections:
 
     def _explain_leader_loss(self, now: int) -> str:
         """Explain why this node stopped following its leader."""
-        silent_ms, name = self._nodes.silent_ms(self._leader_id, now) or 0, self._nodes.describe_node(self._leader_id)
-        if self._disconnected_at >= now - silent_ms:
-            return f"the connection to {name} was closed (its process may have exited)"
+        silent_ms, leader_name = (
+            self._nodes.silent_ms(self._leader_id, now) or 0,
+            self._nodes.describe_node(self._leader_id),
+        )
+        if self._leader_disconnected_at >= now - silent_ms:
+            return f"the connection to {leader_name} was closed (its process may have exited)"
         if silent_ms > 2 * self._config.heartbeat_ms:
-            return self._describe_silence(self._leader_id, now)
-        return f"{name} stepped down, or other nodes have lost contact with it"
+            return self._describe_silent_node(self._leader_id, now)
+        return f"{leader_name} stepped down, or other nodes have lost contact with it"
 
-    def _describe_silence(self, node_id: int, now: int) -> str:
+    def _describe_silent_node(self, node_id: int, now: int) -> str:
         silent_ms = self._nodes.silent_ms(node_id, now)
         return f"{self._nodes.describe_node(node_id)} was silent" + (
             "" if silent_ms is None else f" for {_format_seconds(silent_ms)}"
         )
 
     def _log_event(self, event: str, term: int, text: str, now: int) -> None:
-        self._lines.append((now, term, event, text))
+        self._recent_events.append((now, term, event, text))
         log.info("%s", text, extra={"fields": {"election": event, "term": term}})
 
     def report(self, now: int) -> list[tuple[int, int, str, str]]:
         """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
-        return [(now - logged_at, term, event, text) for logged_at, term, event, text in self._lines]
+        return [(now - logged_at, term, event, text) for logged_at, term, event, text in self._recent_events]
 
 
 class RoundTrips:
@@ -199,18 +210,18 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self.histogram = Histogram()
-        self._recent: dict[int, deque[int]] = {}
+        self._recent_ms_by_peer: dict[int, deque[int]] = {}
 
     def observe(self, node_id: int, round_trip_ms: int) -> None:
         self.histogram.observe(round_trip_ms * 1_000_000)
-        if node_id not in self._recent:
-            self._recent[node_id] = deque(maxlen=ROUND_TRIPS_MAX)
-        self._recent[node_id].append(round_trip_ms)
+        if node_id not in self._recent_ms_by_peer:
+            self._recent_ms_by_peer[node_id] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
+        self._recent_ms_by_peer[node_id].append(round_trip_ms)
 
     def clear_recent(self) -> None:
         """Discard the recent samples after a change of leader or membership."""
-        self._recent.clear()
+        self._recent_ms_by_peer.clear()
 
     def report(self) -> list[tuple[int, int]]:
         """Node id and median in ms of each peer."""
-        return [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent.items()]
+        return [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent_ms_by_peer.items()]

@@ -33,8 +33,8 @@ Origin = tuple[int, int, int]
 class Forwarding:
     """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `serve_request`
-    serves a membership request and returns a code and a result.
+    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer.
+    `serve_member_request` serves a membership request and returns a code and a result.
     """
 
     def __init__(
@@ -43,29 +43,29 @@ class Forwarding:
         kv_outbox: list[local.Message],
         send: Callable[[int, peer.Message], None],
         wall_clock_ms: Callable[[], int],
-        serve_request: Callable[[Core, WireArray, int], tuple[int, Any]],
+        serve_member_request: Callable[[Core, WireArray, int], tuple[int, Any]],
     ) -> None:
         self._node_id = identity.node_id
-        self._own_boot = (identity.node_id, identity.boot_epoch)
+        self._own_id_and_epoch = (identity.node_id, identity.boot_epoch)
         self._kv_outbox = kv_outbox
         self._send = send
         self._wall_clock_ms = wall_clock_ms
-        self._serve_request = serve_request
+        self._serve_member_request = serve_member_request
         self.batches: list[tuple[Origin, bytes]] = []
         """The batches held until the end of the event-loop iteration."""
-        self.awaited_index = 0
+        self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
-        self._appended_term = 0
-        self._last_appended: dict[int, tuple[int, int]] = {}
+        self._last_append_term = 0
+        self._last_batch_by_node: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
 
     def on_kv_message(self, core: Core | None, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
-            self.batches.append(((*self._own_boot, message.seq), message.payload))
+            self.batches.append(((*self._own_id_and_epoch, message.seq), message.payload))
         elif isinstance(message, local.ReadIndex):
-            read_id = (*self._own_boot, message.id)
+            read_id = (*self._own_id_and_epoch, message.id)
             if core is None:
                 self.deliver_read_index(read_id, NOT_LEADER)
             elif leader_id:
@@ -74,32 +74,34 @@ class Forwarding:
                 core.read_index(read_id, now)
         elif isinstance(message, local.LeaderRequest):
             if leader_id:
-                self._send(leader_id, peer.AskLeader((*self._own_boot, message.id), codec.pack(message.request)))
+                self._send(
+                    leader_id, peer.AskLeader((*self._own_id_and_epoch, message.id), codec.pack(message.request))
+                )
                 return
             response: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
             if core is not None:
-                response = self._serve_request(core, message.request, now)
+                response = self._serve_member_request(core, message.request, now)
             self._kv_outbox.append(local.LeaderResult(message.id, response))
 
     # ---------------------------------------------------------------- peers
 
     def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
-        sender_boot = (header.sender, header.boot_epoch)
-        if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_boot:
+        sender_id_and_epoch = (header.sender, header.boot_epoch)
+        if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_id_and_epoch:
             self.batches.append((message.origin, message.payload))
-        elif isinstance(message, peer.ForwardReadIndex) and message.id[:ORIGIN_SEQ] == sender_boot:
+        elif isinstance(message, peer.ForwardReadIndex) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
             core.read_index(message.id, now, header.term if message.counted else 0)
-        elif isinstance(message, peer.AskLeader) and message.id[:ORIGIN_SEQ] == sender_boot:
-            response = self._serve_request(core, codec.unpack(message.question), now)
+        elif isinstance(message, peer.AskLeader) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
+            response = self._serve_member_request(core, codec.unpack(message.question), now)
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
-        elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_boot:
+        elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self._kv_outbox.append(
                 local.ProposeRejected(message.origin[ORIGIN_SEQ], message.reason, message.hint, by_other_node=True)
             )
-        elif isinstance(message, peer.ForwardReadReply) and message.id[:ORIGIN_SEQ] == self._own_boot:
+        elif isinstance(message, peer.ForwardReadReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self.deliver_read_index(message.id, message.index)
-        elif isinstance(message, peer.LeaderReply) and message.id[:ORIGIN_SEQ] == self._own_boot:
+        elif isinstance(message, peer.LeaderReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self._kv_outbox.append(local.LeaderResult(message.id[ORIGIN_SEQ], codec.unpack_with_maps(message.answer)))
         else:
             return False
@@ -120,7 +122,7 @@ class Forwarding:
     def deliver_read_index(self, read_id: ReadId, index: int) -> None:
         """Send the index that `read_id` must wait for to the kv-server that requested it."""
         if read_id[ORIGIN_NODE_ID] == self._node_id:
-            self.awaited_index = max(self.awaited_index, index)
+            self.awaited_read_index = max(self.awaited_read_index, index)
             self._kv_outbox.append(local.ReadReady(read_id[ORIGIN_SEQ], index))
         else:
             self._send(read_id[ORIGIN_NODE_ID], peer.ForwardReadReply(read_id, index))
@@ -137,23 +139,23 @@ class Forwarding:
             if node_id == self._node_id and core.leader_id:
                 self._send(core.leader_id, peer.ForwardBatch(origin, payload))
             else:
-                self._reject(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
+                self._reject_batch(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return
         if not core.has_member(node_id):
-            self._reject(origin, "not-leader", 0)
+            self._reject_batch(origin, "not-leader", 0)
             return
-        if self._appended_term != core.term:
-            self._appended_term = core.term
-            self._last_appended.clear()
-        if (boot_epoch, seq) <= self._last_appended.get(node_id, (0, 0)):
+        if self._last_append_term != core.term:
+            self._last_append_term = core.term
+            self._last_batch_by_node.clear()
+        if (boot_epoch, seq) <= self._last_batch_by_node.get(node_id, (0, 0)):
             return
         rejection = core.propose(origin, payload, self._wall_clock_ms(), now)
         if rejection is None:
-            self._last_appended[node_id] = (boot_epoch, seq)
+            self._last_batch_by_node[node_id] = (boot_epoch, seq)
         else:
-            self._reject(origin, *rejection)
+            self._reject_batch(origin, *rejection)
 
-    def _reject(self, origin: Origin, reason: str, leader_hint: int) -> None:
+    def _reject_batch(self, origin: Origin, reason: str, leader_hint: int) -> None:
         node_id, _, seq = origin
         if node_id == self._node_id:
             self._kv_outbox.append(local.ProposeRejected(seq, reason, leader_hint))

@@ -68,9 +68,9 @@ APPLY_DELAY_MS = 5
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
-_OBSERVED_MESSAGES = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
+_DIAGNOSED_MESSAGE_TYPES = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
 """Messages that reveal a round-trip time or the cause of an election."""
-_FROM_NON_MEMBERS = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
+_NON_MEMBER_MESSAGE_TYPES = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
 """Messages accepted from a node that has authenticated with only the cluster key."""
 
 log = logging.getLogger("danube_raft.consensus")
@@ -94,61 +94,65 @@ class Consensus(Handler):
         self._counters = counters
         self._core: Core | None = None
         self._pids = {CONSENSUS: boot.pid}
-        self._kv_loaded = False
+        self._is_kv_state_loaded = False
         self._kv_loaded_index = 0
         """The index of the state that the state machine loaded at startup."""
         self._kv_outbox: list[local.Message] = []
         self._forwarding = Forwarding(identity, self._kv_outbox, self._send, wall_clock_ms, self._serve_member_request)
-        nodes = self._nodes = KnownNodes(config, identity, boot.founding, boot.keys)
+        nodes = self._known_nodes = KnownNodes(config, identity, boot.founding, boot.keys)
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
-        self._snapshots = SnapshotCoordinator(config, self.outbox, self._send, nodes.describe_node)
+        self._snapshot_coordinator = SnapshotCoordinator(config, self.outbox, self._send, nodes.describe_node)
         self._prober = NodeProber(identity, self.outbox)
         self._discovery = Discovery(boot, nodes, self._prober, self.outbox)
-        self._changes = MemberChanges(config, boot.keys is not None, nodes, self._prober, self._send, wall_clock_ms)
-        self._requests = MemberRequests(config, identity, nodes, self._prober, self._changes, self._snapshots)
-        self._leaderless = LeaderlessLogger(nodes)
+        self._member_changes = MemberChanges(
+            config, boot.keys is not None, nodes, self._prober, self._send, wall_clock_ms
+        )
+        self._member_requests = MemberRequests(
+            config, identity, nodes, self._prober, self._member_changes, self._snapshot_coordinator
+        )
+        self._leaderless_logger = LeaderlessLogger(nodes)
         self._elections = Elections(config, identity.node_id, nodes)
-        self._space = DiskSpace(config, self._elections.record_transfer)
+        self._disk_space = DiskSpace(config, self._elections.record_leader_transfer)
         self._round_trips = RoundTrips()
         self._fsync_samples = Samples()
         self._boot_nonce = random.randrange(1, 1 << 63)
-        self._losses = DataLosses(nodes)
-        self._history = HistoryCheck(
+        self._data_losses = DataLosses(nodes)
+        self._history_check = HistoryCheck(
             config,
             self._boot_nonce,
             self.outbox,
             self._send,
             self._on_member_message,
-            self._snapshots.on_leader_change,
+            self._snapshot_coordinator.on_leader_change,
         )
-        self._history_responder = HistoryResponder(self.outbox, self._send, self._losses)
+        self._history_responder = HistoryResponder(self.outbox, self._send, self._data_losses)
         self._local_handlers = self._build_local_handlers()
-        self._deferrable_count = 0
-        """Number of messages in `_kv_outbox` that may wait until `_apply_at`."""
-        self._apply_at = NEVER
-        self._marked_index = 0
+        self._deferrable_message_count = 0
+        """Number of messages in `_kv_outbox` that may wait until `_flush_kv_outbox_at`."""
+        self._flush_kv_outbox_at = NEVER
+        self._commit_index_sent_to_log = 0
         """The last commit index that the log-writer has received."""
         self._housekeeping_at = 0
         """When housekeeping is next due: the work that ordinary writes and reads do not trigger."""
-        self._timer_at = NEVER
+        self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
-        self._committed_entries = 0
+        self._committed_entry_count = 0
 
     def _build_local_handlers(self) -> dict[type, Callable[[Any, int], None]]:
         return {
             # From the log-writer.
-            local.Recovered: self._on_recovered,
+            local.Recovered: self._on_log_recovered,
             local.Durable: self._on_durable,
             local.LogChunk: self._on_log_chunk,
             local.FreeSpace: self._on_free_space,
-            local.Outline: self._on_outline,
+            local.Outline: self._on_log_outline,
             local.EntryCompared: self._on_entry_compared,
             **dict.fromkeys((local.Chain, local.Chunk, local.ChunkStaged), self._on_log_snapshot_message),
             # From the kv-server.
             local.Applied: self._on_applied,
             local.StatusRequest: self._on_status_request,
-            local.TransferLeadership: self._on_transfer_request,
+            local.TransferLeadership: self._on_leader_transfer_request,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
             local.SnapshotDone: self._on_snapshot_done,
             **dict.fromkeys(
@@ -166,12 +170,12 @@ class Consensus(Handler):
         if edge == PEERS:
             self._on_peer_message(message, now)
         elif edge in (LOG, KV):
-            kind = type(message)
-            if kind not in _DATA_PATH_MESSAGES:
+            message_type = type(message)
+            if message_type not in _DATA_PATH_MESSAGES:
                 self._housekeeping_at = now
-            self._local_handlers[kind](message, now)
+            self._local_handlers[message_type](message, now)
         elif type(message) is LinkDown:
-            self._elections.record_disconnect(message.node_id, now)
+            self._elections.record_peer_disconnect(message.node_id, now)
             self._require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
@@ -180,7 +184,7 @@ class Consensus(Handler):
             self._on_probe_reply(message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
-        self._elections.record_pause(pause_ms, now)
+        self._elections.record_process_pause(pause_ms, now)
 
     def tick(self, now: int) -> None:
         """Append the pending batches, run due timers, and send the core's output."""
@@ -192,27 +196,27 @@ class Consensus(Handler):
         if now >= core.next_tick_at():
             core.tick(now)
         if is_housekeeping_due := now >= self._housekeeping_at:
-            self._changes.tick(core, now)
-            self._kv_outbox += self._space.tick(core, now)
+            self._member_changes.tick(core, now)
+            self._kv_outbox += self._disk_space.tick(core, now)
         output = core.take_output()
         self._dispatch_output(output, now)
-        if self._history.is_due:
-            self._history.tick(core, now)
+        if self._history_check.is_due:
+            self._history_check.tick(core, now)
         if is_housekeeping_due or output.role is not None or core.needs_snapshot:
             self._run_housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
         if (
-            self._kv_loaded
+            self._is_kv_state_loaded
             and self._kv_outbox
-            and (len(self._kv_outbox) > self._deferrable_count or now >= self._apply_at)
+            and (len(self._kv_outbox) > self._deferrable_message_count or now >= self._flush_kv_outbox_at)
         ):
             self.outbox.extend([(KV, message) for message in self._kv_outbox])
             self._kv_outbox.clear()
-            self._deferrable_count, self._apply_at = 0, NEVER
+            self._deferrable_message_count, self._flush_kv_outbox_at = 0, NEVER
         for receiver, term, message in output.messages:
             self._send_in_term(receiver, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.is_waiting else ""
+        self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
 
     def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
@@ -220,78 +224,78 @@ class Consensus(Handler):
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
         message after a heartbeat interval has passed.
         """
-        self._snapshots.tick(core, self._kv_loaded, self._history.leader_term_starts, now)
-        self._leaderless.tick(core, now)
-        if core.commit_index > self._marked_index and not core.passive:
-            self._marked_index = core.commit_index
+        self._snapshot_coordinator.tick(core, self._is_kv_state_loaded, self._history_check.leader_term_starts, now)
+        self._leaderless_logger.tick(core, now)
+        if core.commit_index > self._commit_index_sent_to_log and not core.passive:
+            self._commit_index_sent_to_log = core.commit_index
             self.outbox.append((LOG, local.CommitIndex(core.commit_index)))
-        for receiver, join in self._discovery.tick(core, now):
+        for receiver, join_message in self._discovery.tick(core, now):
             if receiver == self._identity.node_id:
-                self._changes.on_join(core, receiver, self._identity.boot_epoch, join, now)
+                self._member_changes.on_join(core, receiver, self._identity.boot_epoch, join_message, now)
             else:
-                self._send(receiver, join)
-        peers = self._nodes.take_peer_update(core, now)
-        if peers is not None:
-            self.outbox.append((LINKS, peers))
-        self._timer_at = min(
-            self._snapshots.next_timer(core),
-            self._leaderless.log_at,
+                self._send(receiver, join_message)
+        peer_update = self._known_nodes.take_peer_update(core, now)
+        if peer_update is not None:
+            self.outbox.append((LINKS, peer_update))
+        self._housekeeping_deadline = min(
+            self._snapshot_coordinator.next_timer(core),
+            self._leaderless_logger.log_at,
             self._discovery.next_timer(),
-            self._changes.next_timer(),
-            self._nodes.next_timer(),
+            self._member_changes.next_timer(),
+            self._known_nodes.next_timer(),
         )
-        is_busy = self._boot.read_only or not self._snapshots.is_idle(core)
-        self._housekeeping_at = now if is_busy else min(now + self._config.heartbeat_ms, self._timer_at)
+        is_busy = self._boot.read_only or not self._snapshot_coordinator.is_idle(core)
+        self._housekeeping_at = now if is_busy else min(now + self._config.heartbeat_ms, self._housekeeping_deadline)
 
     def next_timer(self) -> int:
         core_timer = NEVER if self._core is None else self._core.next_tick_at()
-        return min(core_timer, self._timer_at, self._apply_at)
+        return min(core_timer, self._housekeeping_deadline, self._flush_kv_outbox_at)
 
     # ---------------------------------------------------------------- log-writer
 
     def _on_durable(self, message: local.Durable, now: int) -> None:
         core = self._require_core()
         core.on_durable(message.seq, now)
-        installed = self._snapshots.on_durable(core)
-        if installed is not None:
-            self._kv_outbox.append(installed)
+        installed_snapshot = self._snapshot_coordinator.on_durable(core)
+        if installed_snapshot is not None:
+            self._kv_outbox.append(installed_snapshot)
 
     def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
         self._require_core().on_log_chunk(message.first, message.entries, now)
 
     def _on_free_space(self, message: local.FreeSpace, now: int) -> None:
-        self._space.record_free_space(message.free_bytes)
+        self._disk_space.record_free_space(message.free_bytes)
         self._fsync_samples.add(now, *message.syncs)
 
-    def _on_outline(self, message: local.Outline, now: int) -> None:
-        recipient = self._history_responder if message.follower_id else self._history
+    def _on_log_outline(self, message: local.Outline, now: int) -> None:
+        recipient = self._history_responder if message.follower_id else self._history_check
         recipient.on_outline(self._require_core(), message, now)
 
     def _on_entry_compared(self, message: local.EntryCompared, now: int) -> None:
-        self._history.on_entry_compared(self._require_core(), message, now)
+        self._history_check.on_entry_compared(self._require_core(), message, now)
 
     def _on_log_snapshot_message(self, message: local.Message, now: int) -> None:
-        self._snapshots.on_log_message(self._require_core(), message, now)
+        self._snapshot_coordinator.on_log_message(self._require_core(), message, now)
 
     def _require_core(self) -> Core:
         assert self._core is not None, "the log-writer has not reported the recovered log yet"
         return self._core
 
-    def _on_recovered(self, recovered: local.Recovered, now: int) -> None:
+    def _on_log_recovered(self, recovered_log: local.Recovered, now: int) -> None:
         assert self._core is None, "a log is recovered once per boot"
-        self._pids[LOG] = recovered.pid
+        self._pids[LOG] = recovered_log.pid
         self._core = Core(
             self._identity.node_id,
             self._config,
-            recovered,
+            recovered_log,
             self._random,
             now,
             self._boot.read_only,
             self._boot_nonce,
         )
-        if recovered.last_index == 0 and not self._boot.read_only:
+        if recovered_log.last_index == 0 and not self._boot.read_only:
             self._bootstrap(self._core, now)
-        if self._kv_loaded:
+        if self._is_kv_state_loaded:
             self._core.on_state_loaded(self._kv_loaded_index, now)
 
     def _bootstrap(self, core: Core, now: int) -> None:
@@ -299,14 +303,14 @@ class Consensus(Handler):
 
         A node without seeds is a single-node cluster. With seeds, only the initialiser writes the first entry.
         """
-        founding, node_id = self._boot.founding, self._identity.node_id
-        if founding is None:
+        founding_record, node_id = self._boot.founding, self._identity.node_id
+        if founding_record is None:
             own_member = Member(
                 node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key
             )
             core.bootstrap(Configuration((own_member,)), self._wall_clock_ms(), now)
-        elif founding.initialiser == node_id:
-            core.bootstrap(unpack_configuration(founding.configuration), founding.wall_ms, now)
+        elif founding_record.initialiser == node_id:
+            core.bootstrap(unpack_configuration(founding_record.configuration), founding_record.wall_ms, now)
 
     # ---------------------------------------------------------------- kv-server
 
@@ -314,12 +318,12 @@ class Consensus(Handler):
         self._forwarding.on_kv_message(self._core, message, now)
 
     def _on_applied(self, message: local.Applied, now: int) -> None:
-        self._changes.feature_level = message.feature_level
-        if self._kv_loaded:
+        self._member_changes.feature_level = message.feature_level
+        if self._is_kv_state_loaded:
             self._require_core().on_applied(message.index)
             return
         # The first report means that the state machine is loaded, up to that index.
-        self._kv_loaded = True
+        self._is_kv_state_loaded = True
         self._kv_loaded_index = message.index
         if self._core is not None:
             self._core.on_state_loaded(message.index, now)
@@ -329,62 +333,62 @@ class Consensus(Handler):
         status = self._diagnostics(now) if message.diagnostics else self.report(now)
         self.outbox.append((KV, local.StatusReply(message.id, status)))
 
-    def _on_transfer_request(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
-        has_started = self._core is not None and self._core.transfer_leadership(0, now) is None
-        if has_started:
-            self._elections.record_transfer("because it is shutting down", now)
-        self._kv_outbox.append(local.TransferLeadershipReply(has_started))
+    def _on_leader_transfer_request(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
+        has_transfer_started = self._core is not None and self._core.transfer_leadership(0, now) is None
+        if has_transfer_started:
+            self._elections.record_leader_transfer("because it is shutting down", now)
+        self._kv_outbox.append(local.TransferLeadershipReply(has_transfer_started))
 
     def _on_snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
-        self._space.snapshot_bytes = message.size_bytes
+        self._disk_space.last_snapshot_bytes = message.size_bytes
         self._on_kv_snapshot_message(message, now)
 
     def _on_kv_snapshot_message(self, message: local.Message, now: int) -> None:  # noqa: ARG002
-        self._snapshots.on_kv_message(self._core, message)
+        self._snapshot_coordinator.on_kv_message(self._core, message)
 
     def _serve_member_request(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         self._housekeeping_at = now
-        previous_successor = core.transfer_target
-        response = self._requests.serve(core, request, now)
-        if core.transfer_target != previous_successor:
-            self._elections.record_transfer("at an operator's request", now)
+        previous_transfer_target = core.transfer_target
+        response = self._member_requests.serve(core, request, now)
+        if core.transfer_target != previous_transfer_target:
+            self._elections.record_leader_transfer("at an operator's request", now)
         return response
 
     # ---------------------------------------------------------------- core
 
     def _dispatch_output(self, output: Output, now: int) -> None:
         if output.configuration is not None:
-            self._nodes.update(output.configuration)
+            self._known_nodes.update_configuration(output.configuration)
             self._round_trips.clear_recent()
-            peers = self._nodes.take_peer_update(self._require_core(), now)
-            if peers is not None:
-                self.outbox.append((LINKS, peers))
+            peer_update = self._known_nodes.take_peer_update(self._require_core(), now)
+            if peer_update is not None:
+                self.outbox.append((LINKS, peer_update))
         if output.write is not None:
             self.outbox.append((LOG, output.write))
-        self.outbox.extend([(LOG, read) for read in output.log_reads])
+        self.outbox.extend([(LOG, read_request) for read_request in output.log_reads])
         if output.role is not None:
             self._on_role_change(output.role, now)
             self._kv_outbox.append(output.role)
         if output.committed:
-            self._committed_entries += len(output.committed)
-            self._snapshots.record_committed(output.committed)
-            self._deliver(output.committed, now)
-        for read, index in output.read_results:
-            self._forwarding.deliver_read_index(read, index)
+            self._committed_entry_count += len(output.committed)
+            self._snapshot_coordinator.record_committed(output.committed)
+            self._deliver_committed_entries(output.committed, now)
+        for read_request, index in output.read_results:
+            self._forwarding.deliver_read_index(read_request, index)
         for node_id, index in output.lost_acks:
-            self._losses.record_lost_ack(node_id, index, now)
+            self._data_losses.record_lost_ack(node_id, index, now)
 
-    def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
+    def _deliver_committed_entries(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         self._kv_outbox.append(local.Committed(entries, now))
         node_id = self._identity.node_id
         if (
-            self._kv_loaded
-            and entries[0].index > self._forwarding.awaited_index
+            self._is_kv_state_loaded
+            and entries[0].index > self._forwarding.awaited_read_index
             and node_id not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
         ):
-            self._deferrable_count += 1
-            self._apply_at = min(self._apply_at, now + APPLY_DELAY_MS)
+            self._deferrable_message_count += 1
+            self._flush_kv_outbox_at = min(self._flush_kv_outbox_at, now + APPLY_DELAY_MS)
 
     def _send(self, receiver: int, message: peer.Message) -> None:
         self._send_in_term(receiver, self._require_core().term, message)
@@ -395,8 +399,8 @@ class Consensus(Handler):
         self.outbox.append((LINKS, ToPeer(header, message)))
 
     def _on_role_change(self, role: local.Role, now: int) -> None:
-        fields = {"role": role.role, "term": role.term, "leader": role.leader_id}
-        log.info("role=%s term=%d leader=%d", *fields.values(), extra={"fields": fields})
+        log_fields = {"role": role.role, "term": role.term, "leader": role.leader_id}
+        log.info("role=%s term=%d leader=%d", *log_fields.values(), extra={"fields": log_fields})
         self._elections.on_role_change(self._require_core(), role, now)
         self._round_trips.clear_recent()
 
@@ -406,7 +410,7 @@ class Consensus(Handler):
             "round_trips": self._round_trips.report(),
             "syncs": self._fsync_samples.report(now),
             "sync_waits_ms": 0 if self._core is None else self._core.oldest_write_age_ms(now),
-            **self._losses.report(now),
+            **self._data_losses.report(now),
         }
 
     def report(self, now: int) -> ConsensusStatus:
@@ -416,27 +420,27 @@ class Consensus(Handler):
         counters = dict(self._counters)
         sent_bytes, received_bytes = counters.pop(PEER_SENT_BYTES, 0), counters.pop(PEER_RECEIVED_BYTES, 0)
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
-        has_other_leader = core.leader_id not in (0, self._identity.node_id)
+        is_following_leader = core.leader_id not in (0, self._identity.node_id)
         return {
             "role": core.role,
             "leader_id": core.leader_id,
-            "leader_changes": self._elections.changes,
+            "leader_changes": self._elections.leader_change_count,
             "peer_round_trip_seconds": self._round_trips.histogram.report(),
             "term": core.term,
             "last_index": core.last_index,
             "durable_index": core.durable_index,
             "commit_index": core.commit_index,
-            "snapshot_index": self._snapshots.newest_index,
-            "arriving_snapshot_index": self._snapshots.arriving_index,
+            "snapshot_index": self._snapshot_coordinator.newest_index,
+            "arriving_snapshot_index": self._snapshot_coordinator.arriving_index,
             "purged_index": core.purged_index,
-            "proposals_committed": self._committed_entries,
-            "low_space": self._space.is_low,
+            "proposals_committed": self._committed_entry_count,
+            "low_space": self._disk_space.is_low,
             "read_only": self._boot.read_only,
-            "disk_free_bytes": self._space.free_bytes,
+            "disk_free_bytes": self._disk_space.free_bytes,
             "cluster_time_ms": core.cluster_time(now),
-            "missing": "" if has_other_leader else self._nodes.describe_silent_members(now),
-            "lost": "" if has_other_leader else self._nodes.describe_data_loss(),
-            "members": self._nodes.member_statuses(core, now),
+            "missing": "" if is_following_leader else self._known_nodes.describe_silent_members(now),
+            "lost": "" if is_following_leader else self._known_nodes.describe_data_loss(),
+            "members": self._known_nodes.member_statuses(core, now),
             "other_cluster": self._discovery.other_cluster,
             "pids": dict(self._pids),
             "counters": counters,
@@ -448,46 +452,46 @@ class Consensus(Handler):
 
     def _on_peer_message(self, incoming: FromPeer, now: int) -> None:
         header, message = incoming.header, incoming.message
-        if type(message) in _FROM_NON_MEMBERS:
+        if type(message) in _NON_MEMBER_MESSAGE_TYPES:
             self._on_non_member_message(incoming, now)
-        elif self._core is None or not self._nodes.admit_message(self._core, incoming, now):
+        elif self._core is None or not self._known_nodes.admit_message(self._core, incoming, now):
             self._reject_message(header)
-        elif self._admit_by_history(self._core, header, message, now):
+        elif self._passes_history_check(self._core, header, message, now):
             self._on_member_message(self._core, header, message, now)
 
-    def _admit_by_history(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+    def _passes_history_check(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Return True if the history check allows this message to be processed now."""
         if type(message) is peer.AppendEntries or type(message) is peer.Heartbeat:
-            return self._history.admit_message(core, header, message, now)
+            return self._history_check.admit_message(core, header, message, now)
         if type(message) is peer.ForwardReadReply and message.index != NOT_LEADER:
-            return self._history.admit_read_index(header, message, now)
-        if type(message) is peer.SnapshotChunk and not self._history.admit_snapshot(header, now):
+            return self._history_check.admit_read_index(header, message, now)
+        if type(message) is peer.SnapshotChunk and not self._history_check.admit_snapshot(header, now):
             self._counters["peer_messages_refused"] += 1
             return False
         return True
 
     def _on_member_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if type(message) in RAFT_MESSAGES:
-            if type(message) in _OBSERVED_MESSAGES:
-                self._observe(core, header, message, now)
+            if type(message) in _DIAGNOSED_MESSAGE_TYPES:
+                self._record_diagnostics(core, header, message, now)
             core.step(header, message, now)
         elif isinstance(message, peer.SnapshotChunk | peer.SnapshotChunkReply | peer.AskSnapshot):
             self._housekeeping_at = now
-            if not self._snapshots.on_peer_message(core, header, message, now):
+            if not self._snapshot_coordinator.on_peer_message(core, header, message, now):
                 self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.CompareLog):
             self._history_responder.on_request(core, header, message)
         elif isinstance(message, peer.CompareLogReply):
-            self._history.on_reply(core, header, message, now)
+            self._history_check.on_reply(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise RaftStateLost(
                 "this data directory is an old copy, or another node runs on a copy of it: "
-                f"{self._nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
+                f"{self._known_nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
             )
         elif not self._forwarding.on_peer_message(core, header, message, now):
             self._counters["peer_messages_refused"] += 1
 
-    def _observe(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
+    def _record_diagnostics(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if not isinstance(message, peer.HeartbeatReply):
             self._elections.record_election_message(header.term, message, now)
         elif header.term == core.term and core.role == "leader":
@@ -498,7 +502,7 @@ class Consensus(Handler):
     def _on_non_member_message(self, incoming: FromPeer, now: int) -> None:
         """Process a message that a node may send before it is a member."""
         header, message = incoming.header, incoming.message
-        if not self._nodes.is_known_key(incoming.public_key):
+        if not self._known_nodes.is_known_key(incoming.public_key):
             self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.Join):
             self._on_join(incoming, message, now)
@@ -508,7 +512,7 @@ class Consensus(Handler):
     def _reject_message(self, header: peer.Header) -> None:
         """Count a rejected message. If its boot epoch is outdated, notify the sender that it runs on a copy."""
         self._counters["peer_messages_refused"] += 1
-        later_epoch = self._nodes.newer_boot_epoch(header)
+        later_epoch = self._known_nodes.newer_boot_epoch(header)
         if later_epoch and self._core is not None:
             self._send(header.sender, peer.LaterBoot(later_epoch))
 
@@ -519,12 +523,12 @@ class Consensus(Handler):
         if (
             core is None
             or not (is_for_this_node and header.sender)
-            or not (core.configuration.member(header.sender) is None or self._nodes.is_authenticated(incoming))
+            or not (core.configuration.member(header.sender) is None or self._known_nodes.is_authenticated(incoming))
         ):
             self._counters["peer_messages_refused"] += 1
             return
         self._housekeeping_at = now
-        self._changes.on_join(core, header.sender, header.boot_epoch, message, now)
+        self._member_changes.on_join(core, header.sender, header.boot_epoch, message, now)
 
     def _on_probe_reply(self, reply: FromPeer | NotRaftPort, now: int) -> None:
         """Process the reply to a probe."""
@@ -545,5 +549,5 @@ class Consensus(Handler):
         """
         if not self._forwarding.on_send_failed(failure.message):
             if isinstance(failure.message, peer.SnapshotChunk):
-                self._snapshots.on_send_failed(failure.header.receiver)
+                self._snapshot_coordinator.on_send_failed(failure.header.receiver)
             self._require_core().report_unreachable(failure.header.receiver, now)

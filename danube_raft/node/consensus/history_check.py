@@ -43,7 +43,8 @@ def _unpack_outline(message: local.Outline | peer.CompareLog | peer.CompareLogRe
 class HistoryCheck:
     """The follower's side. `outbox` is the consensus outbox, and `send` sends a message to a peer.
 
-    `process_deferred` processes a deferred message. `on_restart` is called when the check starts over for a new leader.
+    `process_deferred` processes a deferred message. `on_check_restart` is called when the check starts over for a new
+    leader.
     """
 
     def __init__(
@@ -53,24 +54,24 @@ class HistoryCheck:
         outbox: list[tuple[str, Any]],
         send: Callable[[int, peer.Message], None],
         process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
-        on_restart: Callable[[], None],
+        on_check_restart: Callable[[], None],
     ) -> None:
         self._config = config
         self._outbox = outbox
         self._send = send
         self._process_deferred = process_deferred
-        self._on_restart = on_restart
+        self._on_check_restart = on_check_restart
         self._term = self._leader_id = self._leader_nonce = 0
-        self._contact_at = 0
+        self._leader_contact_at = 0
         self._has_passed = False
-        self._deferred: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
+        self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
         self._request_id = boot_nonce // 2
         """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
-        self._request: peer.CompareLog | None = None
+        self._compare_request: peer.CompareLog | None = None
         self._retry_at = 0
-        self._is_reading = False
+        self._is_awaiting_log_writer = False
         """Whether the log-writer has yet to respond to the current request."""
-        self._last_append: peer.AppendEntries | None = None
+        self._last_append_entries: peer.AppendEntries | None = None
         """The newest deferred AppendEntries, unless this node has rejected it."""
         self._compared_index = 0
         self.is_due = False
@@ -84,9 +85,9 @@ class HistoryCheck:
         """Return True if the core may process this message. Otherwise keep contact, and defer the message."""
         if header.term < core.term:
             return True  # the core only replies with the newer term
-        if message.boot_nonce != self._leader_nonce or not self._is_current(header, now):
-            self._restart(header, message.boot_nonce)
-        self._contact_at = now
+        if message.boot_nonce != self._leader_nonce or not self._is_from_current_leader(header, now):
+            self._restart_check(header, message.boot_nonce)
+        self._leader_contact_at = now
         # With an old leader, a log without entries has nothing to compare.
         if self._has_passed or (not message.boot_nonce and core.last_index == core.purged_index):
             self._has_passed = True
@@ -99,14 +100,14 @@ class HistoryCheck:
             )
         core.follow_unverified(header, message, now)
         if isinstance(message, peer.AppendEntries):
-            self._last_append = message
-            self._deferred.append((header, message))
+            self._last_append_entries = message
+            self._deferred_messages.append((header, message))
         self.is_due = True
         return False
 
     def admit_snapshot(self, header: peer.Header, now: int) -> bool:
         """Return True if a snapshot chunk with this header may be processed."""
-        if not self._is_current(header, now):
+        if not self._is_from_current_leader(header, now):
             return False
         # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
         self._has_passed = self._has_passed or not self._leader_nonce
@@ -114,27 +115,27 @@ class HistoryCheck:
 
     def admit_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
         """Return True if this read index may be used. Otherwise defer or drop it."""
-        if not self._is_current(header, now):
+        if not self._is_from_current_leader(header, now):
             return False
         if not self._has_passed:
-            self._deferred.append((header, message))
+            self._deferred_messages.append((header, message))
         return self._has_passed
 
-    def _is_current(self, header: peer.Header, now: int) -> bool:
+    def _is_from_current_leader(self, header: peer.Header, now: int) -> bool:
         return (
             header.term == self._term
             and header.sender == self._leader_id
-            and now - self._contact_at <= self._config.election_min_ms
+            and now - self._leader_contact_at <= self._config.election_min_ms
         )
 
-    def _restart(self, header: peer.Header, leader_nonce: int) -> None:
+    def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
         self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
-        self._has_passed = self._is_reading = False
-        self._deferred.clear()
-        self._request, self._last_append, self._retry_at = None, None, 0
+        self._has_passed = self._is_awaiting_log_writer = False
+        self._deferred_messages.clear()
+        self._compare_request, self._last_append_entries, self._retry_at = None, None, 0
         self._request_id += 1
         self.leader_term_starts = b""
-        self._on_restart()
+        self._on_check_restart()
 
     def _is_pending(self, core: Core) -> bool:
         return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
@@ -142,32 +143,32 @@ class HistoryCheck:
     def tick(self, core: Core, now: int) -> None:
         """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
         self.is_due = False
-        if not self._is_pending(core) or self._is_reading or core.is_installing_snapshot:
+        if not self._is_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
             return
         if not self._leader_nonce:
-            self._compare_with_old_leader(core, now)
-        elif self._request is None:
-            self._read_outline(core.last_index)
+            self._compare_with_legacy_leader(core, now)
+        elif self._compare_request is None:
+            self._request_log_outline(core.last_index)
         elif now >= self._retry_at:
-            self._send_request(self._request, now)
+            self._send_request(self._compare_request, now)
 
     def _mark_passed(self, core: Core, now: int) -> None:
-        self._has_passed, self._last_append = True, None
-        while self._deferred:
-            self._process_deferred(core, *self._deferred.popleft(), now)
+        self._has_passed, self._last_append_entries = True, None
+        while self._deferred_messages:
+            self._process_deferred(core, *self._deferred_messages.popleft(), now)
 
     # ---------------------------------------------------------------- comparing outlines
 
-    def _read_outline(self, index: int) -> None:
-        self._request, self._is_reading = None, True
+    def _request_log_outline(self, index: int) -> None:
+        self._compare_request, self._is_awaiting_log_writer = None, True
         self._request_id += 1
         self._outbox.append((LOG, local.GetOutline(0, self._request_id, index)))
 
     def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
         """Send the outline of this node's log to the leader."""
         if outline.id == self._request_id:
-            self._is_reading = False
-            self._request = peer.CompareLog(
+            self._is_awaiting_log_writer = False
+            self._compare_request = peer.CompareLog(
                 outline.id,
                 core.commit_index,
                 outline.term_starts,
@@ -176,7 +177,7 @@ class HistoryCheck:
                 outline.chain,
             )
             if self._is_pending(core):
-                self._send_request(self._request, now)
+                self._send_request(self._compare_request, now)
 
     def _send_request(self, request: peer.CompareLog, now: int) -> None:
         self._retry_at = now + self._config.heartbeat_ms
@@ -184,50 +185,54 @@ class HistoryCheck:
 
     def on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
         """Evaluate the leader's outline. Raises HistoryConflict."""
-        request = self._request
-        if request is None or reply.id != request.id or not (self._is_current(header, now) and self._is_pending(core)):
+        request = self._compare_request
+        if (
+            request is None
+            or reply.id != request.id
+            or not (self._is_from_current_leader(header, now) and self._is_pending(core))
+        ):
             return
         own_outline, leader_outline = _unpack_outline(request), _unpack_outline(reply)
         if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
             raise HistoryConflict.at(conflict_index, self._leader_id)
-        shared_index = last_shared_index(own_outline, leader_outline)
-        if 0 < shared_index < request.index:
-            self._read_outline(shared_index)
+        last_common_index = last_shared_index(own_outline, leader_outline)
+        if 0 < last_common_index < request.index:
+            self._request_log_outline(last_common_index)
         else:
             self.leader_term_starts = reply.term_starts
             self._mark_passed(core, now)
 
     # ---------------------------------------------------------------- comparing an entry with an old leader
 
-    def _compare_with_old_leader(self, core: Core, now: int) -> None:
-        append = self._last_append
-        if append is None:
+    def _compare_with_legacy_leader(self, core: Core, now: int) -> None:
+        append_entries = self._last_append_entries
+        if append_entries is None:
             return
         shared_entries = [
             entry
-            for entry in append.entries
+            for entry in append_entries.entries
             if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
         ]
-        index = core.find_conflict_by_term(append.prev_index, append.prev_term)
+        index = core.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
         if shared_entries:
-            self._is_reading, self._compared_index = True, shared_entries[-1].index
+            self._is_awaiting_log_writer, self._compared_index = True, shared_entries[-1].index
             self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
         elif index > core.purged_index:
             self._request_resend(core, index, now)
         else:
-            self._pass_if_complete(core, core.purged_index, now)
+            self._pass_if_fully_compared(core, core.purged_index, now)
 
     def on_entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
         """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
         if result.id != self._request_id:
             return
-        self._is_reading = False
+        self._is_awaiting_log_writer = False
         if result.differs:
             raise HistoryConflict.at(self._compared_index, self._leader_id)
         if self._is_pending(core):
-            self._pass_if_complete(core, self._compared_index, now)
+            self._pass_if_fully_compared(core, self._compared_index, now)
 
-    def _pass_if_complete(self, core: Core, matching_index: int, now: int) -> None:
+    def _pass_if_fully_compared(self, core: Core, matching_index: int, now: int) -> None:
         """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
         if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
             self._request_resend(core, core.last_index, now)
@@ -236,48 +241,54 @@ class HistoryCheck:
 
     def _request_resend(self, core: Core, index: int, now: int) -> None:
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
-        if self._last_append is not None and now >= self._retry_at:
+        if self._last_append_entries is not None and now >= self._retry_at:
             # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            hint = (index - 1, core.term_at(index - 1) or 0)
-            self._send(self._leader_id, peer.AppendReply(False, self._last_append.prev_index, *hint, False))
-            self._last_append, self._retry_at = None, now + self._config.heartbeat_ms
+            conflict_hint = (index - 1, core.term_at(index - 1) or 0)
+            self._send(
+                self._leader_id, peer.AppendReply(False, self._last_append_entries.prev_index, *conflict_hint, False)
+            )
+            self._last_append_entries, self._retry_at = None, now + self._config.heartbeat_ms
 
 
 class HistoryResponder:
-    """The leader's side: responds to each CompareLog with the outline of its log, and records conflicts in `losses`."""
+    """The leader's side: responds to each CompareLog with its log outline, and records conflicts in `data_losses`."""
 
     def __init__(
-        self, outbox: list[tuple[str, Any]], send: Callable[[int, peer.Message], None], losses: DataLosses
+        self, outbox: list[tuple[str, Any]], send: Callable[[int, peer.Message], None], data_losses: DataLosses
     ) -> None:
         self._outbox = outbox
         self._send = send
-        self._losses = losses
-        self._requests: dict[int, tuple[int, peer.CompareLog]] = {}
+        self._data_losses = data_losses
+        self._pending_requests: dict[int, tuple[int, peer.CompareLog]] = {}
         """By follower: the term and the request that is waiting for the log-writer."""
 
     @property
-    def is_waiting(self) -> bool:
+    def has_pending_requests(self) -> bool:
         """Whether a follower is waiting for the log-writer of this node."""
-        return bool(self._requests)
+        return bool(self._pending_requests)
 
     def on_request(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
         """Request the outline from the log-writer, which has received the no-op before any follower could."""
-        pending = (core.term, request)
-        if core.role == "leader" and header.term == core.term and self._requests.get(header.sender) != pending:
-            self._requests[header.sender] = pending
+        pending_request = (core.term, request)
+        if (
+            core.role == "leader"
+            and header.term == core.term
+            and self._pending_requests.get(header.sender) != pending_request
+        ):
+            self._pending_requests[header.sender] = pending_request
             self._outbox.append((LOG, local.GetOutline(header.sender, request.id, request.index)))
 
     def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
         """Send the outline to the follower that requested it."""
-        term, request = self._requests.get(outline.follower_id, (0, None))
+        term, request = self._pending_requests.get(outline.follower_id, (0, None))
         if request is None or request.id != outline.id:
             return
-        del self._requests[outline.follower_id]
+        del self._pending_requests[outline.follower_id]
         if core.role != "leader" or term != core.term:
             return
         conflict_index = find_conflict(
             _unpack_outline(request), _unpack_outline(outline), request.commit_index, request.index
         )
-        self._losses.record_check_result(outline.follower_id, conflict_index, now)
+        self._data_losses.record_history_check(outline.follower_id, conflict_index, now)
         reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
         self._send(outline.follower_id, reply)

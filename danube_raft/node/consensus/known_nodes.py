@@ -28,9 +28,9 @@ from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import Configuration, FoundingRecord, Member, unpack_configuration
 from danube_raft.wire.status import MemberStatus
 
-FORMER_LINK_MS = 5_000
+FORMER_MEMBER_LINK_TTL_MS = 5_000
 """How long the link to a former member stays open, so that the last messages can inform it of its removal."""
-TERM_STEP_MAX = 1 << 32
+TERM_JUMP_MAX = 1 << 32
 """No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
@@ -50,35 +50,35 @@ class KnownNodes:
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
     def __init__(
-        self, config: Config, identity: Identity, founding: FoundingRecord | None, keys: NodeKeys | None = None
+        self, config: Config, identity: Identity, founding_record: FoundingRecord | None, keys: NodeKeys | None = None
     ) -> None:
         self._joining_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._identity = identity
         self._founding_configuration = (
-            Configuration() if founding is None else unpack_configuration(founding.configuration)
+            Configuration() if founding_record is None else unpack_configuration(founding_record.configuration)
         )
         self.configuration = self._founding_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
         self.remote_configuration = RemoteConfiguration(0, Configuration())
         """The newest committed configuration that another node has reported."""
-        self._moved_addresses: dict[int, str] = {}
+        self._changed_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
-        self._unconfirmed_moves: set[int] = set()
-        """The members in `_moved_addresses` that have not confirmed the new address themselves."""
-        self._responder_ids: dict[str, int] = {}
+        self._unconfirmed_address_ids: set[int] = set()
+        """The members in `_changed_addresses` that have not confirmed the new address themselves."""
+        self._node_id_by_address: dict[str, int] = {}
         """By address: the ID of the node that responded there."""
-        self._joining: dict[int, Member] = {}
+        self._joining_members: dict[int, Member] = {}
         self._former_members: dict[int, tuple[str, int]] = {}
         """Address of each node that was known until recently, and when its link closes."""
         self.addresses: dict[int, str] = {}
         """The address of each node that this node is connected to, by id."""
         self._public_keys = {member.node_id: member.key for member in self._founding_configuration.members}
         """By ID: the public key of each node whose messages are accepted."""
-        self._has_changed = True
-        self._contact_at: dict[int, int] = {}
-        self._reached_at: dict[int, int] = {}
+        self._have_peers_changed = True
+        self._last_message_at: dict[int, int] = {}
+        self._last_two_way_contact_at: dict[int, int] = {}
         self._boot_epochs: dict[int, int] = {}
         self._reported_addresses: dict[int, tuple[int, str]] = {}
         """By member: the latest boot epoch in which it reported its address, and that address."""
@@ -87,10 +87,10 @@ class KnownNodes:
 
     # ---------------------------------------------------------------- identities and addresses
 
-    def update(self, configuration: Configuration) -> None:
+    def update_configuration(self, configuration: Configuration) -> None:
         self.configuration = configuration if configuration.members else self._founding_configuration
-        self._responder_ids.clear()
-        self._has_changed = True
+        self._node_id_by_address.clear()
+        self._have_peers_changed = True
 
     def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
         """Record a committed configuration reported by the node at `address`.
@@ -104,7 +104,7 @@ class KnownNodes:
             return
         if index > self.remote_configuration.entry_index:
             self.remote_configuration = RemoteConfiguration(index, configuration)
-            self._has_changed = True
+            self._have_peers_changed = True
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
         """Record a probe reply that claims that member `node_id` has this address.
@@ -114,11 +114,11 @@ class KnownNodes:
         confirms the address with Join.
         """
         if self._joining_keys is not None:
-            is_at_configured_address = self._responder_ids.get(self._configured_address(node_id)) == node_id
+            is_at_configured_address = self._node_id_by_address.get(self._configured_address(node_id)) == node_id
             if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
                 return
-            self._unconfirmed_moves.add(node_id)
-        self._record_move(node_id, address)
+            self._unconfirmed_address_ids.add(node_id)
+        self._record_address_change(node_id, address)
 
     def record_reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
         """Record the address that a member reported itself. Returns True on first detecting two nodes with its ID.
@@ -126,73 +126,78 @@ class KnownNodes:
         Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
         belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
         """
-        self._unconfirmed_moves.discard(node_id)
+        self._unconfirmed_address_ids.discard(node_id)
         latest_epoch, known_address = self._reported_addresses.get(node_id, (0, ""))
         if boot_epoch > latest_epoch:
             self._reported_addresses[node_id] = (boot_epoch, address)
             self._duplicate_addresses.pop(node_id, None)
-        is_copy = boot_epoch <= latest_epoch and address != known_address and node_id not in self._duplicate_addresses
-        if is_copy:
+        is_cloned_node = (
+            boot_epoch <= latest_epoch and address != known_address and node_id not in self._duplicate_addresses
+        )
+        if is_cloned_node:
             self._duplicate_addresses[node_id] = frozenset((address, known_address))
-        if not is_copy or boot_epoch < latest_epoch:
-            self._record_move(node_id, address)
-        return is_copy
+        if not is_cloned_node or boot_epoch < latest_epoch:
+            self._record_address_change(node_id, address)
+        return is_cloned_node
 
-    def _record_move(self, node_id: int, address: str) -> None:
+    def _record_address_change(self, node_id: int, address: str) -> None:
         if self.addresses.get(node_id, address) != address:
-            self._moved_addresses[node_id] = address
-            self._has_changed = True
+            self._changed_addresses[node_id] = address
+            self._have_peers_changed = True
 
     def _configured_address(self, node_id: int) -> str:
         """Return a node's address in the configuration; empty if it is not a member."""
         member = self.configuration.member(node_id)
         return "" if member is None else member.raft_addr
 
-    def record_responder(self, node_id: int, address: str) -> None:
+    def record_probe_responder(self, node_id: int, address: str) -> None:
         """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
-        self._responder_ids[address] = node_id
+        self._node_id_by_address[address] = node_id
         if address == self._configured_address(node_id):
-            self._revert_unconfirmed_moves({node_id})
+            self._revert_unconfirmed_addresses({node_id})
 
-    def _revert_unconfirmed_moves(self, node_ids: set[int]) -> None:
-        for node_id in node_ids & self._unconfirmed_moves:
-            self._moved_addresses.pop(node_id, None)
-            self._has_changed = True
-        self._unconfirmed_moves -= node_ids
+    def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
+        for node_id in node_ids & self._unconfirmed_address_ids:
+            self._changed_addresses.pop(node_id, None)
+            self._have_peers_changed = True
+        self._unconfirmed_address_ids -= node_ids
 
     @property
     def addresses_to_recheck(self) -> set[str]:
         """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
-        return {self._configured_address(node_id) for node_id in self._unconfirmed_moves} - {""}
+        return {self._configured_address(node_id) for node_id in self._unconfirmed_address_ids} - {""}
 
-    def connect_joining(self, joining: dict[int, Member]) -> None:
+    def connect_joining_nodes(self, joining_members: dict[int, Member]) -> None:
         """Connect to the joining nodes that are catching up with this leader."""
-        if joining != self._joining:
-            self._joining = joining
-            self._has_changed = True
+        if joining_members != self._joining_members:
+            self._joining_members = joining_members
+            self._have_peers_changed = True
 
     def take_peer_update(self, core: Core, now: int) -> SetPeers | None:
         """The peers for the links, if any address has changed."""
         committed_index, _ = core.committed_configuration
         if 0 < self.remote_configuration.entry_index <= committed_index:
             self.remote_configuration = RemoteConfiguration(0, Configuration())
-            self._has_changed = True
+            self._have_peers_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
-            self._revert_unconfirmed_moves(self._unconfirmed_moves - {core.leader_id})
+            self._revert_unconfirmed_addresses(self._unconfirmed_address_ids - {core.leader_id})
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
-        if not self._has_changed and not expired_ids:
+        if not self._have_peers_changed and not expired_ids:
             return None
-        self._has_changed = False
+        self._have_peers_changed = False
         members = (*self.remote_configuration.configuration.members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
         known_addresses |= {
-            node_id: address for node_id, address in self._moved_addresses.items() if node_id in known_addresses
+            node_id: address for node_id, address in self._changed_addresses.items() if node_id in known_addresses
         }
-        known_addresses = {**{node_id: node.raft_addr for node_id, node in self._joining.items()}, **known_addresses}
-        self._public_keys |= {member.node_id: member.key for member in (*self._joining.values(), *members)}
+        known_addresses = {
+            **{node_id: node.raft_addr for node_id, node in self._joining_members.items()},
+            **known_addresses,
+        }
+        self._public_keys |= {member.node_id: member.key for member in (*self._joining_members.values(), *members)}
         for node_id in self.addresses.keys() - known_addresses.keys() - self._former_members.keys():
-            self._former_members[node_id] = (self.addresses[node_id], now + FORMER_LINK_MS)
+            self._former_members[node_id] = (self.addresses[node_id], now + FORMER_MEMBER_LINK_TTL_MS)
         for node_id in (*expired_ids, *(self._former_members.keys() & known_addresses.keys())):
             self._former_members.pop(node_id, None)
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
@@ -229,15 +234,15 @@ class KnownNodes:
             or header.receiver != identity.node_id
             or header.sender not in self.addresses
             or header.boot_epoch < self._boot_epochs.get(header.sender, 0)
-            or header.term > core.term + TERM_STEP_MAX
+            or header.term > core.term + TERM_JUMP_MAX
             or (self._joining_keys is not None and not self.is_authenticated(incoming))
             or (header.sender in self._former_members and not self._can_former_member_send(core, incoming))
         ):
             return False
-        self._contact_at[header.sender] = now
+        self._last_message_at[header.sender] = now
         if not isinstance(message, peer.RequestPreVote | peer.RequestVote):
             # Vote requests do not show two-way contact: a member that receives nothing sends them constantly.
-            self._reached_at[header.sender] = now
+            self._last_two_way_contact_at[header.sender] = now
         self._boot_epochs[header.sender] = header.boot_epoch
         return True
 
@@ -246,10 +251,10 @@ class KnownNodes:
 
         A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
         """
-        sender, (index, committed) = incoming.header.sender, core.committed_configuration
+        sender, (index, committed_configuration) = incoming.header.sender, core.committed_configuration
         return (
             not index
-            or committed.member(sender) is not None
+            or committed_configuration.member(sender) is not None
             or (sender == core.leader_id and isinstance(incoming.message, peer.TimeoutNow))
         )
 
@@ -260,15 +265,15 @@ class KnownNodes:
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
-        return node_id == self._identity.node_id or self._is_recent(self._reached_at.get(node_id), now)
+        return node_id == self._identity.node_id or self._is_recent(self._last_two_way_contact_at.get(node_id), now)
 
     def is_silent(self, node_id: int, now: int) -> bool:
         """Whether the node has sent nothing at all within an election timeout."""
-        return node_id != self._identity.node_id and not self._is_recent(self._contact_at.get(node_id), now)
+        return node_id != self._identity.node_id and not self._is_recent(self._last_message_at.get(node_id), now)
 
     def silent_ms(self, node_id: int, now: int) -> int | None:
         """Return the time since the node's last message; None if it has sent none since this process started."""
-        contact_at = self._contact_at.get(node_id)
+        contact_at = self._last_message_at.get(node_id)
         return None if contact_at is None else now - contact_at
 
     def _is_recent(self, contact_at: int | None, now: int) -> bool:
@@ -281,7 +286,7 @@ class KnownNodes:
         address = self.addresses.get(node_id)
         return f"node {node_id}" if address is None else f"{address} (node {node_id})"
 
-    def describe_duplicates(self, node_id: int) -> str:
+    def describe_cloned_nodes(self, node_id: int) -> str:
         """Describe the nodes that run as this member on copies of one data directory, and the remedy; empty if none."""
         addresses = sorted(self._duplicate_addresses.get(node_id, ()))
         if not addresses:
@@ -297,7 +302,7 @@ class KnownNodes:
             self.describe_node(member.node_id)
             for member in self.configuration.members
             if member.node_id != self._identity.node_id
-            and now - self._contact_at.get(member.node_id, -self._config.election_max_ms)
+            and now - self._last_message_at.get(member.node_id, -self._config.election_max_ms)
             >= self._config.election_max_ms
         ]
         return " and ".join(silent_names)
@@ -307,7 +312,7 @@ class KnownNodes:
         addresses = [
             member.raft_addr
             for member in self.configuration.members
-            if self._responder_ids.get(member.raft_addr, member.node_id) != member.node_id
+            if self._node_id_by_address.get(member.raft_addr, member.node_id) != member.node_id
         ]
         if not addresses:
             return ""

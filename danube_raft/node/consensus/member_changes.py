@@ -30,11 +30,11 @@ from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Configuration, Member, MemberChangeRecord
 
-JOINING_MAX = 8
+JOINING_NODES_MAX = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
 JOIN_TIMEOUT_MS = 3_000
 """The leader stops replicating to a joining node that has sent no Join for this long."""
-CHECK_INTERVAL_MS = 50
+CATCH_UP_CHECK_INTERVAL_MS = 50
 """How often the leader checks whether a joining node has caught up."""
 ADDRESS_CONFLICT_DELAY_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
@@ -48,22 +48,22 @@ log = logging.getLogger("danube_raft.members")
 class JoiningNode:
     """A node that is catching up with the leader before it becomes a member."""
 
-    def __init__(self, member: Member, replaces: tuple[int, ...], target_index: int, now: int) -> None:
+    def __init__(self, member: Member, replaced_node_ids: tuple[int, ...], target_index: int, now: int) -> None:
         self.member = member
-        self.replaces = replaces
-        self.seen_at = self._round_started_at = now
-        self._target_index = target_index
-        self.joined_at = now
+        self.replaced_node_ids = replaced_node_ids
+        self.last_join_at = self._catch_up_round_started_at = now
+        self._catch_up_target_index = target_index
+        self.first_join_at = now
         self.feature_level = 1
         """The highest feature level that the node's version supports."""
-        self.obstacle = ""
+        self.blocked_reason = ""
 
-    def is_caught_up(self, match_index: int, last_index: int, limit_ms: int, now: int) -> bool:
+    def is_caught_up(self, match_index: int, last_index: int, max_round_ms: int, now: int) -> bool:
         """Whether the node keeps up, meaning that its last catch-up round took at most an election timeout."""
-        if match_index < self._target_index:
+        if match_index < self._catch_up_target_index:
             return False
-        was_round_fast = now - self._round_started_at <= limit_ms
-        self._target_index, self._round_started_at = last_index, now
+        was_round_fast = now - self._catch_up_round_started_at <= max_round_ms
+        self._catch_up_target_index, self._catch_up_round_started_at = last_index, now
         return was_round_fast
 
     def replaced_members(self, core: Core) -> list[Member]:
@@ -72,7 +72,7 @@ class JoiningNode:
         return [
             member
             for member in core.configuration.members
-            if member.node_id in self.replaces or own_addresses & {member.raft_addr, member.client_addr}
+            if member.node_id in self.replaced_node_ids or own_addresses & {member.raft_addr, member.client_addr}
         ]
 
 
@@ -82,24 +82,24 @@ class MemberChanges:
     def __init__(
         self,
         config: Config,
-        has_keys: bool,
+        has_cluster_key: bool,
         nodes: KnownNodes,
         prober: NodeProber,
         send: Callable[[int, peer.Message], None],
         wall_clock_ms: Callable[[], int],
     ) -> None:
         self._config = config
-        self._has_keys = has_keys
+        self._has_cluster_key = has_cluster_key
         self._nodes = nodes
         self._prober = prober
         self._send = send
         self._wall_clock_ms = wall_clock_ms
-        self.invited: dict[int, str] = {}
+        self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
-        self.joining: dict[int, JoiningNode] = {}
+        self.joining_nodes: dict[int, JoiningNode] = {}
         self.feature_level = 1
         """The cluster's feature level."""
-        self._check_at = NEVER
+        self._catch_up_check_at = NEVER
 
     # ---------------------------------------------------------------- joining nodes
 
@@ -109,7 +109,7 @@ class MemberChanges:
             return
         existing_member = core.configuration.member(sender)
         if existing_member is not None and self._nodes.record_reported_address(sender, join.raft_addr, boot_epoch):
-            log.error("%s", self._nodes.describe_duplicates(sender), extra={"fields": {"peer": sender}})
+            log.error("%s", self._nodes.describe_cloned_nodes(sender), extra={"fields": {"peer": sender}})
             if core.role == "leader":
                 # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
                 self._send(sender, peer.LaterBoot(boot_epoch + 1))
@@ -124,23 +124,23 @@ class MemberChanges:
             return
         if was_removed(sender, core.configuration):
             return  # a removed ID never rejoins; the node will learn of its removal
-        replaces = join.replaces
-        if self._has_keys:
+        replaced_node_ids = join.replaces
+        if self._has_cluster_key:
             if not self._can_join(core, member, now):
                 return
-            replaces = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
-        node = self.joining.get(sender)
-        if node is None and len(self.joining) >= JOINING_MAX:
+            replaced_node_ids = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
+        node = self.joining_nodes.get(sender)
+        if node is None and len(self.joining_nodes) >= JOINING_NODES_MAX:
             return  # the node will retry
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
-            node = self.joining[sender] = JoiningNode(member, replaces, core.last_index, now)
-            self._connect_joining()
+            node = self.joining_nodes[sender] = JoiningNode(member, replaced_node_ids, core.last_index, now)
+            self._connect_joining_nodes()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `tick` has seen the change.
         core.set_joining(sender, now)
-        node.seen_at, node.feature_level = now, join.feature_level
-        self._check_at = min(self._check_at, now + CHECK_INTERVAL_MS)
+        node.last_join_at, node.feature_level = now, join.feature_level
+        self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
 
     def _can_join(self, core: Core, new_member: Member, now: int) -> bool:
         """Whether a node that has authenticated with only the cluster key may become a member.
@@ -149,7 +149,7 @@ class MemberChanges:
         address. The leader probes no other addresses, because any holder of the cluster key could otherwise keep it
         busy with made-up ones.
         """
-        if new_member.node_id not in self.invited and new_member.raft_addr not in [
+        if new_member.node_id not in self.invited_addresses and new_member.raft_addr not in [
             member.raft_addr for member in core.configuration.members
         ]:
             return False
@@ -159,25 +159,25 @@ class MemberChanges:
 
     def tick(self, core: Core, now: int) -> None:
         """Admit the joining nodes that have caught up."""
-        if now < self._check_at:
+        if now < self._catch_up_check_at:
             return
-        self._check_at = now + CHECK_INTERVAL_MS
-        for node_id, node in list(self.joining.items()):
+        self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
+        for node_id, node in list(self.joining_nodes.items()):
             is_member = core.has_member(node_id)
-            if core.role != "leader" or is_member or now - node.seen_at > JOIN_TIMEOUT_MS:
-                del self.joining[node_id]
+            if core.role != "leader" or is_member or now - node.last_join_at > JOIN_TIMEOUT_MS:
+                del self.joining_nodes[node_id]
                 if not is_member:
                     core.set_joining(node_id, now, is_joining=False)
-            elif predecessor := self._find_live_predecessor(core, node, now):
-                if now - node.joined_at > ADDRESS_CONFLICT_DELAY_MS:
-                    self._record_obstacle(
+            elif replaced_member := self._find_live_replaced_member(core, node, now):
+                if now - node.first_join_at > ADDRESS_CONFLICT_DELAY_MS:
+                    self._record_blocked_reason(
                         node,
-                        f"node {predecessor.node_id} still responds at {predecessor.raft_addr}: "
+                        f"node {replaced_member.node_id} still responds at {replaced_member.raft_addr}: "
                         "two nodes share an address or run on copies of one data directory; stop one of them, "
                         "or correct raft_advertise and client_advertise",
                     )
             elif node.feature_level < self.feature_level:
-                self._record_obstacle(
+                self._record_blocked_reason(
                     node,
                     f"its version supports feature level {node.feature_level}, "
                     f"but the cluster is at level {self.feature_level}: install the version that the other nodes run",
@@ -185,49 +185,49 @@ class MemberChanges:
             elif node.is_caught_up(
                 core.match_indexes.get(node_id, 0), core.last_index, self._config.election_min_ms, now
             ):
-                self._admit(core, node, now)
-        self._connect_joining()
-        if not self.joining:
-            self._check_at = NEVER
+                self._add_to_configuration(core, node, now)
+        self._connect_joining_nodes()
+        if not self.joining_nodes:
+            self._catch_up_check_at = NEVER
 
     def next_timer(self) -> int:
-        return self._check_at
+        return self._catch_up_check_at
 
-    def _connect_joining(self) -> None:
-        self._nodes.connect_joining({node_id: node.member for node_id, node in self.joining.items()})
+    def _connect_joining_nodes(self) -> None:
+        self._nodes.connect_joining_nodes({node_id: node.member for node_id, node in self.joining_nodes.items()})
 
-    def _find_live_predecessor(self, core: Core, node: JoiningNode, now: int) -> Member | None:
+    def _find_live_replaced_member(self, core: Core, node: JoiningNode, now: int) -> Member | None:
         """Return a member that the joining node would replace but that still responds."""
         return next(
             (member for member in node.replaced_members(core) if not self._nodes.is_silent(member.node_id, now)), None
         )
 
-    def _admit(self, core: Core, node: JoiningNode, now: int) -> None:
+    def _add_to_configuration(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
         new_member = node.member
-        predecessors = node.replaced_members(core)
-        if predecessors:
+        replaced_members = node.replaced_members(core)
+        if replaced_members:
             if core.is_awaiting_first_acks(now):
                 return  # followers send each other nothing, so every member may seem silent to a new leader
-            new_member = new_member._replace(kind=predecessors[0].kind)
-        members = tuple([member for member in core.configuration.members if member not in predecessors])
-        reason = f"in place of node {predecessors[0].node_id}" if predecessors else "it joined"
-        changes = [
+            new_member = new_member._replace(kind=replaced_members[0].kind)
+        members = tuple([member for member in core.configuration.members if member not in replaced_members])
+        reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
+        change_records = [
             MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new_member.node_id}")
-            for member in predecessors
+            for member in replaced_members
         ]
-        changes.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
+        change_records.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
         try:
-            self.start_change(core, (*members, new_member), changes, force=False, now=now)
+            self.start_change(core, (*members, new_member), change_records, force=False, now=now)
         except (MembersChanging, NoLeader):
             return
         except Rejected as error:
-            self._record_obstacle(node, error.message)
+            self._record_blocked_reason(node, error.message)
 
-    def _record_obstacle(self, node: JoiningNode, obstacle: str) -> None:
-        if obstacle != node.obstacle:
-            node.obstacle = obstacle
-            log.warning("%s (node %d) cannot join: %s", node.member.raft_addr, node.member.node_id, obstacle)
+    def _record_blocked_reason(self, node: JoiningNode, reason: str) -> None:
+        if reason != node.blocked_reason:
+            node.blocked_reason = reason
+            log.warning("%s (node %d) cannot join: %s", node.member.raft_addr, node.member.node_id, reason)
 
     def _change_address(self, core: Core, old_member: Member, new_member: Member, now: int) -> None:
         if old_member == new_member or core.is_changing_membership:
@@ -242,35 +242,43 @@ class MemberChanges:
     # ---------------------------------------------------------------- the change itself
 
     def start_change(
-        self, core: Core, members: tuple[Member, ...], changes: list[MemberChangeRecord], *, force: bool, now: int
+        self,
+        core: Core,
+        members: tuple[Member, ...],
+        change_records: list[MemberChangeRecord],
+        *,
+        force: bool,
+        now: int,
     ) -> None:
         """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
         if not force:
-            self._check_health(core, members, now)
+            self._check_quorum_reachable(core, members, now)
         wall_ms = self._wall_clock_ms()
-        changes = [change._replace(wall_ms=wall_ms) for change in changes]
-        history = (*core.configuration.history, *changes)[-MAX_MEMBER_HISTORY:]
+        change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
+        history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
         rejection = core.change_membership(Configuration(members, (), history), wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
-        for change in changes:
+        for change in change_records:
             log.info(
                 "membership change: %s (node %d) %s (%s)",
                 change.raft_addr, change.node_id, change.action, change.reason,
                 extra={"fields": change._asdict()},
             )  # fmt: skip
 
-    def _check_health(self, core: Core, members: tuple[Member, ...], now: int) -> None:
+    def _check_quorum_reachable(self, core: Core, members: tuple[Member, ...], now: int) -> None:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
             raise _rejection_error(Rejection("no-voters", 0))
-        reachable = [member for member in voters if self._is_healthy(core, member.node_id, now)]
+        reachable_voters = [member for member in voters if self._is_healthy(core, member.node_id, now)]
         quorum = len(voters) // 2 + 1
-        if len(reachable) < quorum:
+        if len(reachable_voters) < quorum:
             if core.is_awaiting_first_acks(now):
                 raise NoLeader(NEW_LEADER_MESSAGE)
-            unreachable_names = [self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable]
+            unreachable_names = [
+                self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable_voters
+            ]
             verb, pronoun = ("is not", "it") if len(unreachable_names) == 1 else ("are not", "them")
             raise Rejected(
                 f"after this change, {quorum} of {len(voters)} voters must be reachable, "
@@ -279,7 +287,7 @@ class MemberChanges:
             )
 
     def _is_healthy(self, core: Core, node_id: int, now: int) -> bool:
-        if node_id in self.joining:
+        if node_id in self.joining_nodes:
             return True
         # A failover can take less than an election timeout, so the crashed leader may still count as reachable.
         if core.is_awaiting_first_acks(now) and core.match_indexes.get(node_id) == 0:

@@ -45,9 +45,9 @@ from danube_raft.wire.entry import (
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
 
-WAITING_FOR_COMMIT = "waiting for the change to be committed"
-WAITING_FOR_JOIN = "waiting for it to join"
-NOT_A_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
+WAITING_FOR_COMMIT_MESSAGE = "waiting for the change to be committed"
+WAITING_FOR_JOIN_MESSAGE = "waiting for it to join"
+NOT_A_MEMBER_MESSAGE = "{node} is not a member; `danube-raft members` lists the members"
 
 
 @dataclass
@@ -58,8 +58,8 @@ class MemberRequests:
     _identity: Identity
     _nodes: KnownNodes
     _prober: NodeProber
-    _changes: MemberChanges
-    _snapshots: SnapshotCoordinator
+    _member_changes: MemberChanges
+    _snapshot_coordinator: SnapshotCoordinator
 
     def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
@@ -73,27 +73,27 @@ class MemberRequests:
         except DanubeRaftError as error:
             return error.code, error.message
         assert isinstance(op, MemberHistoryOp)
-        _, committed = core.committed_configuration
-        return 0, committed.history
+        _, committed_configuration = core.committed_configuration
+        return 0, committed_configuration.history
 
     def _serve_change(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
         if core.role != "leader":
             raise NoLeader("no leader is known; try again shortly")
         if op.action == "add":
-            return self._add(core, op.node, op.replace, learner=op.learner, force=op.force, now=now)
+            return self._add_member(core, op.node, op.replace, as_learner=op.learner, force=op.force, now=now)
         if op.action == "transfer":
-            return self._transfer(core, op.node, now)
+            return self._transfer_leadership(core, op.node, now)
         return self._change_member(core, op.action, op.node, force=op.force, now=now)
 
     def _find_member(self, core: Core, node: str) -> Member | None:
         members = [member for member in core.configuration.members if member.kind != LEAVING]
-        return next((member for member in members if _is_named(member, node)), None)
+        return next((member for member in members if _has_id_or_address(member, node)), None)
 
     def _change_member(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
         """Remove, promote or demote a member."""
         member = self._find_member(core, node)
         if member is None:
-            removal = next(
+            removal_record = next(
                 (
                     change
                     for change in reversed(core.configuration.history)
@@ -101,48 +101,52 @@ class MemberRequests:
                 ),
                 None,
             )
-            if action == "remove" and removal is not None:
+            if action == "remove" and removal_record is not None:
                 return _build_response(
-                    removal.node_id, removal.raft_addr, WAITING_FOR_COMMIT if core.is_changing_membership else ""
+                    removal_record.node_id,
+                    removal_record.raft_addr,
+                    WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else "",
                 )
-            raise MemberNotFound(NOT_A_MEMBER.format(node=node))
+            raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
         target_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_kind:
             return _build_response(
-                member.node_id, member.raft_addr, WAITING_FOR_COMMIT if core.is_changing_membership else ""
+                member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
             )
         lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
         if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
             return _build_response(member.node_id, member.raft_addr, "waiting for it to catch up", lag_entries)
-        new_members = [other for other in core.configuration.members if other != member]
+        new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_kind is not None:
             new_members.append(member._replace(kind=target_kind))
-        change = MemberChangeRecord(0, _PAST_TENSE[action], member.node_id, member.raft_addr, "by an operator")
-        self._changes.start_change(core, tuple(new_members), [change], force=force, now=now)
-        return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
+        change = MemberChangeRecord(
+            0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, "by an operator"
+        )
+        self._member_changes.start_change(core, tuple(new_members), [change], force=force, now=now)
+        return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
 
-    def _transfer(self, core: Core, node: str, now: int) -> MemberChangeProgress:
+    def _transfer_leadership(self, core: Core, node: str, now: int) -> MemberChangeProgress:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
         if node:
             member = self._find_member(core, node)
             if member is None:
-                raise MemberNotFound(NOT_A_MEMBER.format(node=node))
+                raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
             if member.node_id == self._identity.node_id:
                 return _build_response(member.node_id, member.raft_addr, "")
         rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
-            successor = self._nodes.describe_node(rejection.hint)
+            target_name = self._nodes.describe_node(rejection.hint)
             raise MembersChanging(
-                f"a leadership transfer to {successor} is in progress; try again when it has finished"
+                f"a leadership transfer to {target_name} is in progress; try again when it has finished"
             )
         if rejection is not None:
             if core.is_awaiting_first_acks(now):
                 raise NoLeader(NEW_LEADER_MESSAGE)
-            subject = f"{node} cannot" if node else "no other member can"
+            message_prefix = f"{node} cannot" if node else "no other member can"
             raise Rejected(
-                f"{subject} become leader now: the target must be a voter that is reachable and nearly caught up"
+                f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
         return _build_response(
             core.transfer_target, self._nodes.addresses.get(core.transfer_target, ""), "waiting for it to become leader"
@@ -150,21 +154,23 @@ class MemberRequests:
 
     # ---------------------------------------------------------------- adding a node
 
-    def _add(
-        self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
+    def _add_member(
+        self, core: Core, address: str, member_to_replace: str, *, as_learner: bool, force: bool, now: int
     ) -> MemberChangeProgress:
         """Invite the node at `address`, and report its progress."""
         member = self._find_member(core, address)
         if member is not None:
-            return self._complete_add(core, member, address, replace, learner=learner, force=force, now=now)
-        joining = self._changes.joining.values()
-        node = next((candidate for candidate in joining if _is_named(candidate.member, address)), None)
+            return self._complete_add(
+                core, member, address, member_to_replace, as_learner=as_learner, force=force, now=now
+            )
+        joining_nodes = self._member_changes.joining_nodes.values()
+        node = next((candidate for candidate in joining_nodes if _has_id_or_address(candidate.member, address)), None)
         if node is not None:
             node_id = node.member.node_id
             lag_entries = core.last_index - core.match_indexes.get(node_id, 0)
-            wait_reason = node.obstacle or "catching up"
+            wait_reason = node.blocked_reason or "catching up"
             response = _build_response(node_id, node.member.raft_addr, wait_reason, lag_entries)
-            return response | {"bytes": self._snapshots.bytes_left(node_id)}
+            return response | {"bytes": self._snapshot_coordinator.bytes_left_to_send(node_id)}
         if not is_address(address):
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
@@ -172,27 +178,27 @@ class MemberRequests:
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._config.raft_address, None)
         replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
-        recent_results = {
+        recent_probe_results = {
             candidate: result
             for candidate, result in replies
             if result and now - result.received_at <= REPLY_MAX_AGE_MS
         }
-        if address not in recent_results:
+        if address not in recent_probe_results:
             return self._respond_for_silent_address(core, address)
-        info = self._validate_candidate(address, recent_results.pop(address))
-        self._check_seeds(info, recent_results)
-        self._changes.invited[info.node_id] = address
+        info = self._validate_new_node(address, recent_probe_results.pop(address))
+        self._check_seeds(info, recent_probe_results)
+        self._member_changes.invited_addresses[info.node_id] = address
         if info.cluster_id != self._identity.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
-            invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if learner else VOTER)
+            invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._prober.send(address, info.node_id, invitation)
-        return _build_response(info.node_id, address, WAITING_FOR_JOIN)
+        return _build_response(info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
     def _respond_for_silent_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
-        for node_id, invited_address in reversed(self._changes.invited.items()):
+        for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
             if invited_address == address and not was_removed(node_id, core.configuration):
-                return _build_response(node_id, address, WAITING_FOR_JOIN)
+                return _build_response(node_id, address, WAITING_FOR_JOIN_MESSAGE)
         return _build_response(
             0,
             address,
@@ -201,7 +207,15 @@ class MemberRequests:
         )
 
     def _complete_add(
-        self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int
+        self,
+        core: Core,
+        member: Member,
+        address: str,
+        member_to_replace: str,
+        *,
+        as_learner: bool,
+        force: bool,
+        now: int,
     ) -> MemberChangeProgress:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
         if address == member.client_addr != member.raft_addr:
@@ -210,14 +224,14 @@ class MemberRequests:
                 "which is already a member"
             )
         if core.is_changing_membership:
-            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
-        if replace and self._find_member(core, replace) is not None:
-            return self._change_member(core, "remove", replace, force=force, now=now) | {"done": False}
-        if member.kind == LEARNER and not learner:
+            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+        if member_to_replace and self._find_member(core, member_to_replace) is not None:
+            return self._change_member(core, "remove", member_to_replace, force=force, now=now) | {"done": False}
+        if member.kind == LEARNER and not as_learner:
             return self._change_member(core, "promote", address, force=force, now=now)
         return _build_response(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
-    def _validate_candidate(self, address: str, result: ProbeResult) -> peer.NodeInfo:
+    def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
         """The node at `address`, if it can be added."""
         info = result.info
         if info is None:
@@ -232,10 +246,10 @@ class MemberRequests:
             )
         return info
 
-    def _check_seeds(self, new_node: peer.NodeInfo, members: dict[str, ProbeResult]) -> None:
+    def _check_seeds(self, new_node: peer.NodeInfo, member_probe_results: dict[str, ProbeResult]) -> None:
         """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
         seeds = {self._config.raft_address: self._config.seed_nodes, new_node.raft_addr: new_node.seed_nodes}
-        seeds |= {address: result.info.seed_nodes for address, result in members.items() if result.info}
+        seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
         for address, seed_addresses in seeds.items():
             if not set(seed_addresses) - {address}:
                 raise Rejected(
@@ -257,10 +271,10 @@ def _parse_request(request: WireArray) -> Operation[Any]:
     return op
 
 
-_PAST_TENSE = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
+_PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
 
 
-def _is_named(member: Member, text: str) -> bool:
+def _has_id_or_address(member: Member, text: str) -> bool:
     return text in (member.raft_addr, member.client_addr, str(member.node_id))
 
 

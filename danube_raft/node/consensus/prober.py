@@ -15,7 +15,7 @@ from danube_raft.wire import peer
 PROBE_INTERVAL_MS = 400
 REPLY_MAX_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
-ADDRESSES_MAX = 64
+CACHED_ADDRESSES_MAX = 64
 
 
 class ProbeResult(NamedTuple):
@@ -44,7 +44,7 @@ class NodeProber:
 
     def poll(self, address: str, now: int) -> ProbeResult | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""
-        if len(self._probed_at) > ADDRESSES_MAX:
+        if len(self._probed_at) > CACHED_ADDRESSES_MAX:
             self._probed_at.clear()
             self._results.clear()
         if now - self._probed_at.get(address, -PROBE_INTERVAL_MS) >= PROBE_INTERVAL_MS:

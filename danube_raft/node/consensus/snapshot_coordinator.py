@@ -33,8 +33,8 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
 from danube_raft.wire.local import SnapshotDone
 
-REQUEST_INTERVAL_MS = 1_000
-SOLE_VOTER_DIVERGED = (
+SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
+SOLE_VOTER_DIVERGED_MESSAGE = (
     "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
     "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"
 )
@@ -61,71 +61,77 @@ class SnapshotCoordinator:
         self._retention = Retention(config)
         self.record_committed = self._retention.record_committed
         self._sender = SnapshotSender(config, outbox, send, describe_node)
-        self.bytes_left = self._sender.bytes_left
+        self.bytes_left_to_send = self._sender.bytes_left_to_send
         self.on_send_failed = self._sender.on_send_failed
         self._receiver = SnapshotReceiver(describe_node)
         self.on_leader_change = self._receiver.abandon
-        self._has_state = True
+        self._has_kv_state = True
         """Whether the kv-server has a state, or a snapshot to load."""
         self._diverged_index = 0
-        self._request_at = 0
-        self._has_kv_reported = False
+        self._request_snapshot_at = 0
+        self._has_kv_listed_snapshots = False
         self._local_snapshots: local.SnapshotsFound | None = None
-        self._chosen_index: int | None = None
-        self._should_purge = False
-        self._pinned_index: int | None = None
+        self._startup_snapshot_index: int | None = None
+        self._should_purge_log = False
+        self._log_pin_index: int | None = None
 
     @property
     def newest_index(self) -> int:
         """Last index of this node's newest snapshot; 0: it has none."""
-        newest = self._retention.newest
-        return 0 if newest is None else newest.index
+        newest_snapshot = self._retention.newest_snapshot
+        return 0 if newest_snapshot is None else newest_snapshot.index
 
     @property
     def arriving_index(self) -> int:
         """Last index of the snapshot that this node is receiving; 0: none."""
         return self._receiver.arriving_index
 
-    def tick(self, core: Core, kv_loaded: bool, leader_term_starts: bytes, now: int) -> None:
+    def tick(self, core: Core, is_kv_state_loaded: bool, leader_term_starts: bytes, now: int) -> None:
         """Act on the messages received. The caller must already have taken and dispatched the core's output."""
-        self._choose_snapshot(core)
-        if not self._has_state:
-            self._request_state(core, now)
-        point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
-        if point is not None:
-            self._outbox.append((LOG, point._replace(term_starts=leader_term_starts)))
-        self._sender.tick(core.progress_states, core.match_indexes, self._retention.newest, core.purged_index, now)
+        self._choose_startup_snapshot(core)
+        if not self._has_kv_state:
+            self._load_or_request_snapshot(core, now)
+        install_point = self._receiver.install(core, now) if is_kv_state_loaded or not self._has_kv_state else None
+        if install_point is not None:
+            self._outbox.append((LOG, install_point._replace(term_starts=leader_term_starts)))
+        self._sender.tick(
+            core.progress_states, core.match_indexes, self._retention.newest_snapshot, core.purged_index, now
+        )
         pinned_index = self._sender.pinned_index(now)
-        if self._should_purge or pinned_index != self._pinned_index:
-            self._pinned_index = pinned_index
-            self._purge(core, pinned_index, now)
+        if self._should_purge_log or pinned_index != self._log_pin_index:
+            self._log_pin_index = pinned_index
+            self._purge_log(core, pinned_index, now)
 
     def is_idle(self, core: Core) -> bool:
         """Whether `tick` has nothing to do."""
         return not (
             core.needs_snapshot
-            or self._should_purge
-            or self._pinned_index is not None
+            or self._should_purge_log
+            or self._log_pin_index is not None
             or self._local_snapshots is not None
-            or not self._has_state
+            or not self._has_kv_state
             or self._receiver.is_complete
             or self._sender.is_busy
         )
 
     def next_timer(self, core: Core) -> int:
-        return self._sender.next_timer() if self._has_state or not _can_request_snapshot(core) else self._request_at
+        return (
+            self._sender.next_timer()
+            if self._has_kv_state or not _can_request_snapshot(core)
+            else self._request_snapshot_at
+        )
 
     # ---------------------------------------------------------------- kv-server
 
     def on_kv_message(self, core: Core | None, message: local.Message) -> None:
         if isinstance(message, local.SnapshotsFound):
-            self._has_kv_reported = True
+            self._has_kv_listed_snapshots = True
             self._local_snapshots = message
         elif isinstance(message, local.SnapshotDone):
             assert core is not None, "the kv-server must load a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
             if message.index >= core.purged_index and self._retention.add_snapshot(message):
-                self._should_purge = True
+                self._should_purge_log = True
         elif isinstance(message, local.SnapshotUnusable):
             self._retention.discard_snapshot(message.index, message.term)
             self._sender.discard_snapshot(message.index, message.term)
@@ -134,7 +140,7 @@ class SnapshotCoordinator:
             if not core.is_installing_snapshot and message.index >= core.purged_index:
                 self._outbox.append((LOG, local.GetChain(message.index)))
 
-    def _choose_snapshot(self, core: Core) -> None:
+    def _choose_startup_snapshot(self, core: Core) -> None:
         """Choose the snapshot for the kv-server to load, if it is waiting for that decision.
 
         If the log is purged and no snapshot matches it, raises DiskFailed if a snapshot was unreadable, NewerFormat if
@@ -145,16 +151,19 @@ class SnapshotCoordinator:
             return
         if local_snapshots.diverged_index:
             if core.was_always_sole_voter:
-                raise Corrupt(SOLE_VOTER_DIVERGED.format(index=local_snapshots.diverged_index))
+                raise Corrupt(SOLE_VOTER_DIVERGED_MESSAGE.format(index=local_snapshots.diverged_index))
             log.warning(
                 "the state of this node diverged at or before entry %d: this node serves no clients until it has "
                 "loaded a snapshot from the leader",
                 local_snapshots.diverged_index,
             )
-            self._has_state, self._diverged_index = False, local_snapshots.diverged_index
+            self._has_kv_state, self._diverged_index = False, local_snapshots.diverged_index
             return
-        matching_point = next((point for point in local_snapshots.points if core.has_durable_entry(*point)), None)
-        if matching_point is None and core.purged_index:
+        matching_snapshot = next(
+            (index_and_term for index_and_term in local_snapshots.points if core.has_durable_entry(*index_and_term)),
+            None,
+        )
+        if matching_snapshot is None and core.purged_index:
             if local_snapshots.unreadable_name:
                 raise DiskFailed(
                     UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable_name)
@@ -170,30 +179,36 @@ class SnapshotCoordinator:
                 "this node serves no clients until it has loaded a snapshot from the leader",
                 core.purged_index,
             )
-            self._has_state = False
+            self._has_kv_state = False
             return
-        index, term = matching_point or (0, 0)
-        if self._chosen_index is not None:
-            fallback = "the whole log" if matching_point is None else f"the older snapshot at index {index}"
-            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen_index, fallback)
-        self._chosen_index = None if matching_point is None else index
+        index, term = matching_snapshot or (0, 0)
+        if self._startup_snapshot_index is not None:
+            fallback_description = (
+                "the whole log" if matching_snapshot is None else f"the older snapshot at index {index}"
+            )
+            log.warning(
+                "the snapshot at index %d cannot be used: recovering from %s",
+                self._startup_snapshot_index,
+                fallback_description,
+            )
+        self._startup_snapshot_index = None if matching_snapshot is None else index
         self._outbox.append((KV, local.LoadSnapshot(index, term)))
 
-    def _request_state(self, core: Core, now: int) -> None:
+    def _load_or_request_snapshot(self, core: Core, now: int) -> None:
         """Load the leader's snapshot if it has arrived and ends with an entry of this log. If not, request it."""
-        snapshot = self._receiver.take_matching(core)
+        snapshot = self._receiver.take_snapshot_matching_log(core)
         if snapshot is not None:
-            self._load_first_state(local.SnapshotInstalled(snapshot.index, snapshot.term))
-        elif _can_request_snapshot(core) and now >= self._request_at:
-            self._request_at = now + REQUEST_INTERVAL_MS
-            self._send(core.leader_id, peer.AskSnapshot(self._required_index(core)))
+            self._load_initial_snapshot(local.SnapshotInstalled(snapshot.index, snapshot.term))
+        elif _can_request_snapshot(core) and now >= self._request_snapshot_at:
+            self._request_snapshot_at = now + SNAPSHOT_REQUEST_INTERVAL_MS
+            self._send(core.leader_id, peer.AskSnapshot(self._min_snapshot_index(core)))
 
-    def _required_index(self, core: Core) -> int:
+    def _min_snapshot_index(self, core: Core) -> int:
         """The index that the leader's snapshot must reach, for a node without a state."""
         return max(core.purged_index, self._diverged_index)
 
-    def _load_first_state(self, snapshot: local.SnapshotInstalled) -> None:
-        self._has_state = True
+    def _load_initial_snapshot(self, snapshot: local.SnapshotInstalled) -> None:
+        self._has_kv_state = True
         self._outbox.append((KV, snapshot))
 
     # ---------------------------------------------------------------- log-writer
@@ -204,7 +219,7 @@ class SnapshotCoordinator:
         elif isinstance(message, local.Chunk):
             self._sender.on_chunk_read(message, now)
         elif isinstance(message, local.ChunkStaged):
-            self._reply_to_leader(core, self._receiver.on_staged(message))
+            self._reply_to_leader(core, self._receiver.on_chunk_staged(message))
 
     def on_durable(self, core: Core) -> local.SnapshotInstalled | None:
         """Handle a durable write. If it installed a snapshot, return the message that makes the kv-server load it.
@@ -217,27 +232,27 @@ class SnapshotCoordinator:
             return None
         self._retention.record_install(reply.index)
         self._reply_to_leader(core, reply)
-        installed = local.SnapshotInstalled(reply.index, reply.last_term)
-        if self._has_state:
-            return installed
-        self._load_first_state(installed)
+        installed_snapshot = local.SnapshotInstalled(reply.index, reply.last_term)
+        if self._has_kv_state:
+            return installed_snapshot
+        self._load_initial_snapshot(installed_snapshot)
         return None
 
     def _reply_to_leader(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
         if reply is not None and core.leader_id and core.role == "follower":
             self._send(core.leader_id, reply)
 
-    def _purge(self, core: Core, pinned_index: int | None, now: int) -> None:
+    def _purge_log(self, core: Core, pinned_index: int | None, now: int) -> None:
         if core.passive:
             return
         target_index = self._retention.purge_target(pinned_index)
         index = min(target_index, core.applied_index)
         # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
-        self._should_purge = index < target_index
+        self._should_purge_log = index < target_index
         if index <= core.purged_index:
             return
         configuration = pack_configuration(core.configuration_at(index))
-        self._outbox.append((LOG, local.Purge(index, self._retention.stamp_at(index), configuration)))
+        self._outbox.append((LOG, local.Purge(index, self._retention.cluster_time_at(index), configuration)))
         core.purge(index, now)
         self._retention.record_purge(index)
 
@@ -245,7 +260,7 @@ class SnapshotCoordinator:
 
     def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a chunk, a chunk reply or a snapshot request. Returns False if the message was rejected."""
-        if header.term != core.term or not self._has_kv_reported:
+        if header.term != core.term or not self._has_kv_listed_snapshots:
             return False
         if isinstance(message, peer.SnapshotChunkReply):
             self._sender.on_reply(header, message, now)
@@ -257,13 +272,13 @@ class SnapshotCoordinator:
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
-        required_index = None if self._has_state else self._required_index(core)
-        action = self._receiver.on_chunk(core, header.sender, message, now, required_index)
-        if isinstance(action, local.StageChunk):
-            self._outbox.append((LOG, action))
+        required_index = None if self._has_kv_state else self._min_snapshot_index(core)
+        job_or_reply = self._receiver.on_chunk(core, header.sender, message, now, required_index)
+        if isinstance(job_or_reply, local.StageChunk):
+            self._outbox.append((LOG, job_or_reply))
         else:
-            self._reply_to_leader(core, action)
-        return action is not None
+            self._reply_to_leader(core, job_or_reply)
+        return job_or_reply is not None
 
 
 def _can_request_snapshot(core: Core) -> bool:
@@ -271,10 +286,10 @@ def _can_request_snapshot(core: Core) -> bool:
     return core.leader_id != 0 and not core.passive
 
 
-TAIL_CHECKPOINTS = 64
+SIZE_CHECKPOINTS_PER_TAIL = 64
 
 
-class _Checkpoint(NamedTuple):
+class _LogSizeCheckpoint(NamedTuple):
     """The size of the entries committed in this boot, up to an index."""
 
     entry_index: int
@@ -300,82 +315,85 @@ class Retention:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self.newest: SnapshotDone | None = None
-        self.older: SnapshotDone | None = None
-        self._checkpoint_bytes = max(config.snapshot_tail_bytes // TAIL_CHECKPOINTS, 1)
+        self.newest_snapshot: SnapshotDone | None = None
+        self.older_snapshot: SnapshotDone | None = None
+        self._checkpoint_interval_bytes = max(config.snapshot_tail_bytes // SIZE_CHECKPOINTS_PER_TAIL, 1)
         self._committed_bytes = 0
-        self._checkpoints: deque[_Checkpoint] = deque()
+        self._size_checkpoints: deque[_LogSizeCheckpoint] = deque()
 
     def record_committed(self, entries: tuple[Entry, ...]) -> None:
         """Add the sizes of `entries`, which were committed in this order."""
-        if not self._checkpoints:
-            self._checkpoints.append(_Checkpoint(entries[0].index - 1, 0))
+        if not self._size_checkpoints:
+            self._size_checkpoints.append(_LogSizeCheckpoint(entries[0].index - 1, 0))
         self._committed_bytes += sum(map(entry_bytes, entries))
-        if self._committed_bytes - self._checkpoints[-1].total_bytes >= self._checkpoint_bytes:
-            self._checkpoints.append(_Checkpoint(entries[-1].index, self._committed_bytes))
+        if self._committed_bytes - self._size_checkpoints[-1].total_bytes >= self._checkpoint_interval_bytes:
+            self._size_checkpoints.append(_LogSizeCheckpoint(entries[-1].index, self._committed_bytes))
 
     def add_snapshot(self, snapshot: SnapshotDone) -> bool:
         """Add a durable snapshot. False: it is stale, because a newer one exists."""
-        if self.newest is not None and snapshot.index <= self.newest.index:
+        if self.newest_snapshot is not None and snapshot.index <= self.newest_snapshot.index:
             return False
-        self.older, self.newest = self.newest, snapshot
+        self.older_snapshot, self.newest_snapshot = self.newest_snapshot, snapshot
         return True
 
     def discard_snapshot(self, index: int, term: int) -> None:
         """Forget a snapshot that is corrupt or unreadable."""
-        remaining = [
+        remaining_snapshots = [
             snapshot
-            for snapshot in (self.newest, self.older)
+            for snapshot in (self.newest_snapshot, self.older_snapshot)
             if snapshot is not None and (snapshot.index, snapshot.term) != (index, term)
         ]
-        self.newest, self.older = (*remaining, None, None)[:2]
+        self.newest_snapshot, self.older_snapshot = (*remaining_snapshots, None, None)[:2]
 
     def record_install(self, index: int) -> None:
         """An installed snapshot has replaced the log up to `index`, and all earlier snapshots.
 
         The kv-server will report the installed one.
         """
-        self.newest = self.older = None
+        self.newest_snapshot = self.older_snapshot = None
         self.record_purge(index)
 
     def record_purge(self, index: int) -> None:
         """Record that the log was purged up to `index`."""
-        while len(self._checkpoints) > 1 and self._checkpoints[1].entry_index <= index:
-            self._checkpoints.popleft()
+        while len(self._size_checkpoints) > 1 and self._size_checkpoints[1].entry_index <= index:
+            self._size_checkpoints.popleft()
 
     def purge_target(self, pinned_index: int | None) -> int:
         """The index up to which the log is no longer needed; 0: all of it is needed.
 
         `pinned_index`: the last index of the oldest snapshot that is being sent.
         """
-        if self.newest is None or self.older is None:
+        if self.newest_snapshot is None or self.older_snapshot is None:
             return 0
-        target_index = min(self.older.index, self._tail_start(self.newest.index))
+        target_index = min(self.older_snapshot.index, self._tail_start_index(self.newest_snapshot.index))
         if (
             pinned_index is not None
-            and self._committed_bytes - self._bytes_at(pinned_index) <= self._config.snapshot_pin_bytes
+            and self._committed_bytes - self._log_bytes_up_to(pinned_index) <= self._config.snapshot_pin_bytes
         ):
             target_index = min(target_index, pinned_index)
         return max(target_index, 0)
 
-    def stamp_at(self, index: int) -> int:
+    def cluster_time_at(self, index: int) -> int:
         """A cluster time that the log had reached at `index`, to which it is purged; 0: unknown.
 
         It may be too low, because later entries carry later stamps.
         """
-        older = self.older
-        return older.stamp_ms if older is not None and older.index <= index else 0
+        older_snapshot = self.older_snapshot
+        return older_snapshot.stamp_ms if older_snapshot is not None and older_snapshot.index <= index else 0
 
-    def _tail_start(self, index: int) -> int:
+    def _tail_start_index(self, index: int) -> int:
         start_by_count = index - self._config.snapshot_tail_entries
-        end_bytes = self._bytes_at(index)
+        end_bytes = self._log_bytes_up_to(index)
         starts_by_size = [
             checkpoint_index
-            for checkpoint_index, size in self._checkpoints
-            if end_bytes - size >= self._config.snapshot_tail_bytes and checkpoint_index <= index
+            for checkpoint_index, total_bytes in self._size_checkpoints
+            if end_bytes - total_bytes >= self._config.snapshot_tail_bytes and checkpoint_index <= index
         ]
         return max(start_by_count, starts_by_size[-1]) if starts_by_size else start_by_count
 
-    def _bytes_at(self, index: int) -> int:
+    def _log_bytes_up_to(self, index: int) -> int:
         """Bytes of the log up to `index`, or up to the last mark before it."""
-        return max((size for checkpoint_index, size in self._checkpoints if checkpoint_index <= index), default=0)
+        return max(
+            (total_bytes for checkpoint_index, total_bytes in self._size_checkpoints if checkpoint_index <= index),
+            default=0,
+        )

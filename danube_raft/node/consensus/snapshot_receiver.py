@@ -3,7 +3,7 @@
 - Only chunks from the leader of the current term are accepted. They do not reset the election timeout; heartbeats do.
 - A snapshot whose last entry is committed locally is not needed. The follower reports it as installed once that entry
   is durable. A node without a state accepts such a snapshot anyway (`required_index`): it has nothing to install in the
-  log, but needs the state (`take_matching`).
+  log, but needs the state (`take_snapshot_matching_log`).
 - The core installs a complete snapshot as a single write, ordered with all other writes. The log must not be replaced
   while the kv-server is loading a state, so loading must finish first. Once the write is durable, the kv-server
   receives SnapshotInstalled, after the entries committed before it and before all later entries. A crash before that
@@ -96,15 +96,15 @@ class SnapshotReceiver:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
         self._arriving_snapshot, self.is_complete = None, False
 
-    def on_staged(self, staged: local.ChunkStaged) -> peer.SnapshotChunkReply | None:
+    def on_chunk_staged(self, staged_chunk: local.ChunkStaged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
         snapshot = self._arriving_snapshot
-        if snapshot is None or (staged.index, staged.term) != (snapshot.index, snapshot.term):
+        if snapshot is None or (staged_chunk.index, staged_chunk.term) != (snapshot.index, snapshot.term):
             return None
-        self.is_complete = staged.complete
-        return peer.SnapshotChunkReply(staged.index, staged.term, staged.offset, installed=False)
+        self.is_complete = staged_chunk.complete
+        return peer.SnapshotChunkReply(staged_chunk.index, staged_chunk.term, staged_chunk.offset, installed=False)
 
-    def take_matching(self, core: Core) -> SnapshotDone | None:
+    def take_snapshot_matching_log(self, core: Core) -> SnapshotDone | None:
         """Take a complete snapshot that ends with an entry of this log; None: there is none.
 
         There is nothing to install in the log then.
@@ -127,14 +127,14 @@ class SnapshotReceiver:
             return None
         self._arriving_snapshot, self.is_complete = None, False
         configuration = unpack_configuration(snapshot.configuration)
-        seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
-        if seq is None:
+        write_seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
+        if write_seq is None:
             log.info("the snapshot at index %d is no longer needed", snapshot.index)
             return None
         self._installing_snapshot = snapshot
         log.info("installing the snapshot at index %d, received in %d ms", snapshot.index, now - self._started_at)
         return local.InstallPoint(
-            seq, snapshot.index, snapshot.term, snapshot.chain, snapshot.stamp_ms, snapshot.configuration
+            write_seq, snapshot.index, snapshot.term, snapshot.chain, snapshot.stamp_ms, snapshot.configuration
         )
 
     def finish_install(self, core: Core) -> peer.SnapshotChunkReply | None:

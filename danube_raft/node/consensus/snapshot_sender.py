@@ -10,8 +10,8 @@
   `snapshot_backoff_max_ms`. A leader that replaced its snapshot in that case would fill its own disk.
 - The receiver reports the offset that it needs next, and the leader relies on nothing else, so a new leader resumes
   where the previous one stopped. One chunk is in flight until the first reply, then up to `snapshot_window_chunks`.
-- Lost messages are detected by timeout: after `RESEND_HEARTBEATS` heartbeat intervals without progress, the leader
-  resends from the receiver's offset, starting with a single chunk.
+- Lost messages are detected by timeout: after `HEARTBEATS_BEFORE_RESEND` heartbeat intervals without progress, the
+  leader resends from the receiver's offset, starting with a single chunk.
 - A transfer ends once the peer's log is known to start after the snapshot, because the peer then needs only entries.
   The leader retains those entries until the peer has reached the newest snapshot, for at most `snapshot_pin_ms`.
 
@@ -28,14 +28,14 @@ from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 
-RESEND_HEARTBEATS = 10
+HEARTBEATS_BEFORE_RESEND = 10
 REQUEST_TTL_MS = 5_000
 """How long a peer's snapshot request stays valid. The peer repeats it every second."""
 
 log = logging.getLogger("danube_raft.snapshots")
 
 
-class _Request(NamedTuple):
+class _SnapshotRequest(NamedTuple):
     """A peer's request for a snapshot that reaches `min_index`."""
 
     min_index: int
@@ -57,16 +57,16 @@ class SnapshotTransfer:
         """The offset that the receiver needs next."""
         self.next_offset = 0
         self.window = 1
-        self.reading_offsets: set[int] = set()
+        self.pending_read_offsets: set[int] = set()
         """Offsets of the chunks that the log-writer is reading."""
         self.is_installed = False
 
     @property
     def is_awaiting_confirmation(self) -> bool:
         """Whether the whole snapshot was sent, and the receiver has not confirmed it."""
-        return self.acked_offset < self.snapshot.size_bytes <= self.next_offset and not self.reading_offsets
+        return self.acked_offset < self.snapshot.size_bytes <= self.next_offset and not self.pending_read_offsets
 
-    def is_for(self, index: int, term: int) -> bool:
+    def is_for_snapshot(self, index: int, term: int) -> bool:
         """Whether this transfer sends the snapshot whose last entry has this index and term."""
         return self.snapshot.index == index and self.snapshot.term == term
 
@@ -78,7 +78,7 @@ class SnapshotTransfer:
         self.acked_offset = offset
         self.next_offset = min(offset, self.snapshot.size_bytes - 1)
         self.window = window
-        self.reading_offsets.clear()
+        self.pending_read_offsets.clear()
 
 
 class SnapshotSender:
@@ -95,19 +95,19 @@ class SnapshotSender:
         self._outbox = outbox
         self._send = send
         self._describe_node = describe_node
-        self._resend_ms = RESEND_HEARTBEATS * config.heartbeat_ms
+        self._resend_timeout_ms = HEARTBEATS_BEFORE_RESEND * config.heartbeat_ms
         self._transfers: dict[int, SnapshotTransfer] = {}
-        self._requests: dict[int, _Request] = {}
+        self._snapshot_requests: dict[int, _SnapshotRequest] = {}
         """By peer: its latest request."""
-        self._pins: dict[int, tuple[int, int]] = {}
+        self._log_pins: dict[int, tuple[int, int]] = {}
         """By peer, after its transfer: the index after which it needs the log, and how long the log is kept."""
 
     @property
     def is_busy(self) -> bool:
         """Whether there is a transfer, a request for one, or a pin."""
-        return bool(self._transfers or self._requests or self._pins)
+        return bool(self._transfers or self._snapshot_requests or self._log_pins)
 
-    def bytes_left(self, peer_id: int) -> int | None:
+    def bytes_left_to_send(self, peer_id: int) -> int | None:
         """Return the bytes left to send to this peer; None if there is no transfer to it."""
         transfer = self._transfers.get(peer_id)
         return None if transfer is None else max(transfer.snapshot.size_bytes - transfer.acked_offset, 0)
@@ -119,66 +119,77 @@ class SnapshotSender:
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
-        limit = self._config.snapshot_pin_ms
+        max_pin_ms = self._config.snapshot_pin_ms
         pinned_indexes = [
-            transfer.snapshot.index for transfer in self._transfers.values() if now - transfer.started_at < limit
+            transfer.snapshot.index for transfer in self._transfers.values() if now - transfer.started_at < max_pin_ms
         ]
-        pinned_indexes += [index for index, expires_at in self._pins.values() if now < expires_at]
+        pinned_indexes += [index for index, expires_at in self._log_pins.values() if now < expires_at]
         return min(pinned_indexes, default=None)
 
     def record_request(self, peer_id: int, index: int, now: int) -> None:
         """Record that peer `peer_id`, which has no state, requests a snapshot that reaches `index`."""
-        self._requests[peer_id] = _Request(index, now + REQUEST_TTL_MS)
+        self._snapshot_requests[peer_id] = _SnapshotRequest(index, now + REQUEST_TTL_MS)
 
-    def _peers_needing_snapshot(self, progress: Mapping[int, str], newest: local.SnapshotDone, now: int) -> list[int]:
+    def _peers_needing_snapshot(
+        self, progress_states: Mapping[int, str], newest_snapshot: local.SnapshotDone, now: int
+    ) -> list[int]:
         """The peers that need a snapshot now."""
-        self._requests = {peer_id: request for peer_id, request in self._requests.items() if now < request.expires_at}
+        self._snapshot_requests = {
+            peer_id: request for peer_id, request in self._snapshot_requests.items() if now < request.expires_at
+        }
         return [
             peer_id
-            for peer_id, state in progress.items()
-            if state == "snapshot" or (peer_id in self._requests and self._requests[peer_id].min_index <= newest.index)
+            for peer_id, state in progress_states.items()
+            if state == "snapshot"
+            or (
+                peer_id in self._snapshot_requests
+                and self._snapshot_requests[peer_id].min_index <= newest_snapshot.index
+            )
         ]
 
     def tick(
         self,
-        progress: Mapping[int, str],
+        progress_states: Mapping[int, str],
         match_indexes: Mapping[int, int],
-        newest: local.SnapshotDone | None,
+        newest_snapshot: local.SnapshotDone | None,
         purged_index: int,
         now: int,
     ) -> None:
         """Start, retry and end transfers, and request the chunks to send from the log-writer.
 
-        `progress` is `Core.progress_states` and `match_indexes` is `Core.match_indexes`. `newest` is the snapshot to
-        send, if any.
+        `progress_states` is `Core.progress_states` and `match_indexes` is `Core.match_indexes`. `newest_snapshot` is
+        the snapshot to send, if any.
         """
-        if newest is None:
+        if newest_snapshot is None:
             self._transfers.clear()
-            self._pins.clear()
+            self._log_pins.clear()
             return
-        peer_ids = self._peers_needing_snapshot(progress, newest, now)
+        peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot, now)
         for peer_id in [peer_id for peer_id in self._transfers if peer_id not in peer_ids]:
             self._finish_transfer(peer_id, now)
-        newest_index = newest.index
-        self._pins = {
-            peer_id: pin
-            for peer_id, pin in self._pins.items()
+        newest_index = newest_snapshot.index
+        self._log_pins = {
+            peer_id: log_pin
+            for peer_id, log_pin in self._log_pins.items()
             if match_indexes.get(peer_id, newest_index) < newest_index
         }
         for peer_id in peer_ids:
-            self._continue_transfer(peer_id, newest, purged_index, now)
+            self._continue_transfer(peer_id, newest_snapshot, purged_index, now)
         for transfer in self._transfers.values():
             self._read_chunks(transfer, purged_index)
 
     def on_chunk_read(self, chunk: local.Chunk, now: int) -> None:
         """Send a chunk that the log-writer has read to the peer that is waiting for it."""
         for peer_id, transfer in self._transfers.items():
-            if not transfer.is_for(chunk.index, chunk.term) or chunk.offset not in transfer.reading_offsets:
+            if (
+                not transfer.is_for_snapshot(chunk.index, chunk.term)
+                or chunk.offset not in transfer.pending_read_offsets
+            ):
                 continue
             if not chunk.data:
                 self._verify_and_back_off(transfer, now)
                 continue
-            transfer.reading_offsets.discard(chunk.offset)
+            transfer.pending_read_offsets.discard(chunk.offset)
             self._send(peer_id, peer.SnapshotChunk(*transfer.snapshot, chunk.offset, chunk.data))
             return
 
@@ -186,19 +197,19 @@ class SnapshotSender:
         """Process a receiver's reply: the offset that it needs next, or that it has installed the snapshot."""
         sender = header.sender
         transfer = self._transfers.get(sender)
-        if transfer is None or not transfer.is_for(reply.index, reply.last_term):
+        if transfer is None or not transfer.is_for_snapshot(reply.index, reply.last_term):
             return
-        has_restarted = transfer.boot_epoch not in (0, header.boot_epoch)
+        has_peer_restarted = transfer.boot_epoch not in (0, header.boot_epoch)
         if not transfer.boot_epoch:
             transfer.started_at = now
         transfer.boot_epoch = header.boot_epoch
-        size = transfer.snapshot.size_bytes
+        snapshot_bytes = transfer.snapshot.size_bytes
         if reply.installed:
             # A peer without a state reports this once it loads the snapshot.
-            self._requests.pop(sender, None)
+            self._snapshot_requests.pop(sender, None)
             transfer.is_installed = True
-            transfer.resend_at = now + self._resend_ms
-        elif reply.offset <= 0 and transfer.is_awaiting_confirmation and not has_restarted:
+            transfer.resend_at = now + self._resend_timeout_ms
+        elif reply.offset <= 0 and transfer.is_awaiting_confirmation and not has_peer_restarted:
             log.warning(
                 "%s rejected the snapshot at index %d after receiving all of it: verifying the local file",
                 self._describe_node(sender),
@@ -208,11 +219,11 @@ class SnapshotSender:
         elif reply.offset < transfer.acked_offset:
             # The receiver has lost its partial snapshot, for example in a restart.
             transfer.rewind(max(reply.offset, 0), window=0)
-        elif transfer.acked_offset < reply.offset <= size:
+        elif transfer.acked_offset < reply.offset <= snapshot_bytes:
             transfer.acked_offset = reply.offset
             transfer.next_offset = max(transfer.next_offset, reply.offset)
             transfer.window = self._config.snapshot_window_chunks
-            transfer.resend_at = now + self._resend_ms
+            transfer.resend_at = now + self._resend_timeout_ms
 
     def on_send_failed(self, peer_id: int) -> None:
         """Record that the link could not send a chunk to peer `peer_id`. It is resent after the usual timeout."""
@@ -223,42 +234,46 @@ class SnapshotSender:
     def discard_snapshot(self, index: int, term: int) -> None:
         """Drop the transfers of an unusable snapshot. They restart with the newest remaining snapshot."""
         self._transfers = {
-            peer_id: transfer for peer_id, transfer in self._transfers.items() if not transfer.is_for(index, term)
+            peer_id: transfer
+            for peer_id, transfer in self._transfers.items()
+            if not transfer.is_for_snapshot(index, term)
         }
 
     def _verify_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
         """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.rewind(0, window=0)
-        transfer.resend_at = now + max(self._resend_ms, self._config.snapshot_backoff_max_ms)
+        transfer.resend_at = now + max(self._resend_timeout_ms, self._config.snapshot_backoff_max_ms)
         self._outbox.append((KV, local.CheckSnapshot(transfer.snapshot.index, transfer.snapshot.term)))
 
-    def _continue_transfer(self, peer_id: int, newest: local.SnapshotDone, purged_index: int, now: int) -> None:
+    def _continue_transfer(
+        self, peer_id: int, newest_snapshot: local.SnapshotDone, purged_index: int, now: int
+    ) -> None:
         transfer = self._transfers.get(peer_id)
         if transfer is None:
-            self._start_transfer(peer_id, newest, now)
+            self._start_transfer(peer_id, newest_snapshot, now)
         elif transfer.snapshot.index < purged_index:
             log.info(
                 "the log after the snapshot at index %d has been purged: sending a newer snapshot to %s",
                 transfer.snapshot.index,
                 self._describe_node(peer_id),
             )
-            self._start_transfer(peer_id, newest, now)
-        elif transfer.window == 0 and transfer.acked_offset == 0 and newest != transfer.snapshot:
-            self._start_transfer(peer_id, newest, now)
+            self._start_transfer(peer_id, newest_snapshot, now)
+        elif transfer.window == 0 and transfer.acked_offset == 0 and newest_snapshot != transfer.snapshot:
+            self._start_transfer(peer_id, newest_snapshot, now)
         elif now >= transfer.resend_at:
             # A peer that has installed the snapshot and still needs one has lost it, so start over.
             transfer.rewind(0 if transfer.is_installed else transfer.acked_offset)
             transfer.is_installed = False
-            transfer.resend_at = now + self._resend_ms
+            transfer.resend_at = now + self._resend_timeout_ms
 
     def _start_transfer(self, peer_id: int, snapshot: local.SnapshotDone, now: int) -> None:
-        self._pins.pop(peer_id, None)
-        previous = self._transfers.get(peer_id)
+        self._log_pins.pop(peer_id, None)
+        previous_transfer = self._transfers.get(peer_id)
         transfer = self._transfers[peer_id] = SnapshotTransfer(snapshot, now)
-        if previous is not None and not previous.boot_epoch:
+        if previous_transfer is not None and not previous_transfer.boot_epoch:
             # The peer has never replied, so the new transfer must not extend the time for which the log is pinned.
-            transfer.started_at = previous.started_at
-        transfer.resend_at = now + self._resend_ms
+            transfer.started_at = previous_transfer.started_at
+        transfer.resend_at = now + self._resend_timeout_ms
         log.info(
             "sending the snapshot at index %d (%d bytes) to %s",
             snapshot.index,
@@ -269,7 +284,7 @@ class SnapshotSender:
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
         elapsed_ms = now - transfer.started_at
-        self._pins[peer_id] = (transfer.snapshot.index, transfer.started_at + self._config.snapshot_pin_ms)
+        self._log_pins[peer_id] = (transfer.snapshot.index, transfer.started_at + self._config.snapshot_pin_ms)
         if transfer.is_installed:
             log.info(
                 "%s installed the snapshot at index %d after %d ms",
@@ -283,11 +298,13 @@ class SnapshotSender:
             )
 
     def _read_chunks(self, transfer: SnapshotTransfer, purged_index: int) -> None:
-        snapshot, size = transfer.snapshot, self._config.snapshot_chunk_bytes
+        snapshot, chunk_bytes = transfer.snapshot, self._config.snapshot_chunk_bytes
         if transfer.is_installed or transfer.window == 0 or snapshot.index < purged_index:
             return
-        limit = min(transfer.acked_offset + transfer.window * size, snapshot.size_bytes)
-        while transfer.next_offset < limit:
-            self._outbox.append((LOG, local.ReadChunk(snapshot.index, snapshot.term, transfer.next_offset, size)))
-            transfer.reading_offsets.add(transfer.next_offset)
-            transfer.next_offset += size
+        end_offset = min(transfer.acked_offset + transfer.window * chunk_bytes, snapshot.size_bytes)
+        while transfer.next_offset < end_offset:
+            self._outbox.append(
+                (LOG, local.ReadChunk(snapshot.index, snapshot.term, transfer.next_offset, chunk_bytes))
+            )
+            transfer.pending_read_offsets.add(transfer.next_offset)
+            transfer.next_offset += chunk_bytes

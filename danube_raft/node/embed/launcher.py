@@ -18,7 +18,7 @@ from typing import IO
 from danube_raft import errors
 from danube_raft.config import Config
 
-STOP_EXTRA_MS = 1_000
+STOP_GRACE_MS = 1_000
 """Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
 
 
@@ -78,7 +78,7 @@ class SupervisorProcess:
     def wait(self) -> None:
         """Wait until the node has stopped, and kill it if it takes too long."""
         try:
-            self._process.wait((self._config.stop_timeout_ms + STOP_EXTRA_MS) / 1000)
+            self._process.wait((self._config.stop_timeout_ms + STOP_GRACE_MS) / 1000)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

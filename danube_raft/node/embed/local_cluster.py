@@ -51,8 +51,8 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
     """
     path = directory / "cluster.json"
     try:
-        stored = json.loads(path.read_text())
-        previous_plan = ClusterPlan(stored["nodes"], stored["base_port"])
+        stored_plan = json.loads(path.read_text())
+        previous_plan = ClusterPlan(stored_plan["nodes"], stored_plan["base_port"])
     except FileNotFoundError:
         previous_plan = default
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -117,8 +117,8 @@ class LocalNode:
     def start(self) -> None:
         """Start the node without waiting. `read_status` reports the progress."""
         self.config_path.write_text(yaml.safe_dump(self.settings, sort_keys=False))
-        with self.log_path.open("ab") as log:
-            self._supervisor = SupervisorProcess(self.config, log)
+        with self.log_path.open("ab") as log_file:
+            self._supervisor = SupervisorProcess(self.config, log_file)
 
     def read_status(self) -> str:
         """Return the next progress message, or an empty string when the node is ready. Raises the startup error.

@@ -43,7 +43,7 @@ class Node:
     def __init__(self, config: str | Path | None = None, *, threads: bool = False, **settings: Any) -> None:
         self.config: Config = load(config, settings, {"health_listen": ""})
         """The effective settings of the node."""
-        self._threads: ThreadedNode | None = None
+        self._threaded_node: ThreadedNode | None = None
         if threads:
             for name in ("etcd_listen", "backup_dir"):
                 if getattr(self.config, name):
@@ -51,7 +51,7 @@ class Node:
             # Imported lazily, because it requires Linux and clients import this module on every platform.
             from danube_raft.node.embed.threads import ThreadedNode  # noqa: PLC0415
 
-            self._threads = ThreadedNode(self.config)
+            self._threaded_node = ThreadedNode(self.config)
         self._supervisor: SupervisorProcess | None = None
 
     @property
@@ -70,8 +70,8 @@ class Node:
             Timeout: The node did not become ready in time.
             Fatal: The node failed to start, for example with `PortInUse` or `DataDirInUse`.
         """
-        if self._threads is not None:
-            self._threads.start(timeout_s)
+        if self._threaded_node is not None:
+            self._threaded_node.start(timeout_s)
             return self
         assert self._supervisor is None, "the node is already started"
         self._supervisor = SupervisorProcess(self.config)
@@ -103,8 +103,8 @@ class Node:
 
     def stop(self) -> None:
         """Stop the node, and wait until all its processes or threads have exited. Idempotent."""
-        if self._threads is not None:
-            self._threads.stop()
+        if self._threaded_node is not None:
+            self._threaded_node.stop()
             return
         supervisor, self._supervisor = self._supervisor, None
         if supervisor is not None:

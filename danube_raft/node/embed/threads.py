@@ -34,8 +34,8 @@ from danube_raft.node.wiring import build_handler
 from danube_raft.wire.local import Ready, StatusReport, Stop
 from danube_raft.wire.status import ProcessStatus
 
-JOIN_TIMEOUT_S = 10
-_BUILD_LOCK = threading.Lock()
+THREAD_JOIN_TIMEOUT_S = 10
+_HANDLER_BUILD_LOCK = threading.Lock()
 """Held while a thread imports and builds its handler. pytest rewrites the modules of a package with a plugin on import,
 and some Python 3.11 releases fail if two threads do that concurrently."""
 
@@ -50,7 +50,7 @@ class ThreadedNode:
         self._stop_writer, self._stop_reader = socket.socketpair()
         self._startup_finished = threading.Event()
         self._supervisor_thread: threading.Thread | None = None
-        self._progress_at = 0.0
+        self._last_progress_at = 0.0
         """When the node last made progress loading its data."""
 
     def start(self, timeout_s: float) -> None:
@@ -61,7 +61,7 @@ class ThreadedNode:
         self._record_progress()
         self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
         self._supervisor_thread.start()
-        while not self._startup_finished.wait(remaining_s := self._progress_at + timeout_s - time.monotonic()):
+        while not self._startup_finished.wait(remaining_s := self._last_progress_at + timeout_s - time.monotonic()):
             if remaining_s <= 0:
                 self.stop()
                 raise Timeout(f"the node did not become ready within {timeout_s} s")
@@ -71,13 +71,13 @@ class ThreadedNode:
             raise error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
 
     def _record_progress(self) -> None:
-        self._progress_at = time.monotonic()
+        self._last_progress_at = time.monotonic()
 
     def stop(self) -> None:
         """Stop the node and wait until all its threads have exited. Idempotent."""
         if self._supervisor_thread is not None:
             self._stop_writer.close()
-            self._supervisor_thread.join(JOIN_TIMEOUT_S)
+            self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
             assert not self._supervisor_thread.is_alive(), "the node's threads did not exit"
             self._supervisor_thread = None
             self._stop_reader.close()
@@ -99,8 +99,10 @@ class ThreadedNode:
 
     def _serve(self, boot: Boot) -> None:
         context, identity = open_context(), boot.identity
-        address = inproc_address(f"node-{identity.node_id}")
-        edges = {name: LocalEdge(context, address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES}
+        edge_address = inproc_address(f"node-{identity.node_id}")
+        edges = {
+            name: LocalEdge(context, edge_address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES
+        }
         for name in PROCESSES:
             arguments = (name, boot, context)
             thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}")
@@ -112,7 +114,7 @@ class ThreadedNode:
             # A thread that has exited cannot receive the message, but the others must still be stopped.
             with contextlib.suppress(Fatal):
                 edges[name].send([Stop()])
-            thread.join(JOIN_TIMEOUT_S)
+            thread.join(THREAD_JOIN_TIMEOUT_S)
         for edge in edges.values():
             edge.close()
         close_context(context)
@@ -123,31 +125,31 @@ class ThreadedNode:
         poller.register(self._stop_reader.fileno(), zmq.POLLIN)
         for edge in edges.values():
             poller.register(edge.socket, zmq.POLLIN)
-        unready_names, applied_index = set(PROCESSES), 0
+        unready_processes, applied_index = set(PROCESSES), 0
         while all(thread.is_alive() for thread in self._threads):
             events = dict(poller.poll(self._config.progress_ms))
             for edge in edges.values():
                 for message in drain(edge):
                     if isinstance(message, Ready):
-                        unready_names.discard(message.name)
+                        unready_processes.discard(message.name)
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
                         if status.get("applied_index", 0) > applied_index:
                             applied_index = status["applied_index"]
                             self._record_progress()
-            if not unready_names:
+            if not unready_processes:
                 self._startup_finished.set()
             if self._stop_reader.fileno() in events:
                 return
 
     def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any]) -> None:
         endpoints: dict[str, Endpoint] = {}
-        address = inproc_address(f"node-{boot.identity.node_id}")
+        edge_address = inproc_address(f"node-{boot.identity.node_id}")
         port_context: zmq.Context[Any] = zmq.Context()
         try:
-            with _BUILD_LOCK:
+            with _HANDLER_BUILD_LOCK:
                 handler = build_handler(
-                    name, boot, context, port_context, address, endpoints, False, on_progress=self._record_progress
+                    name, boot, context, port_context, edge_address, endpoints, False, on_progress=self._record_progress
                 )
             with contextlib.closing(handler):
                 Loop(handler, endpoints, self._config).run()

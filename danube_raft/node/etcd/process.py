@@ -19,7 +19,7 @@ from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
 from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import parse_status
 from danube_raft.node.etcd.tls import Certificates, certificate_user
-from danube_raft.node.handler import ETCD, ETCD_LEVEL, SUPERVISOR
+from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     close_context,
@@ -45,7 +45,7 @@ SHUTDOWN_GRACE_S = 0.5
 def serve(boot: Boot) -> int:
     """Serve etcd clients until the node stops. Returns the exit code."""
     zmq_context = open_context(io_threads=1)
-    address_between = ipc_address(boot.sockets, boot.identity.boot_epoch)
+    address_between = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
     supervisor_edge = LocalEdge(zmq_context, address_between(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
@@ -72,7 +72,7 @@ class _EtcdProcess:
         self._config = boot.config
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(boot.config)
-        self._node_link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
+        self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         self._port = GrpcPort(self._router.serve, connections_max, certificate_user)
@@ -111,7 +111,7 @@ class _EtcdProcess:
     async def _wait_for_feature_level(self) -> bool:
         """Wait until the cluster reaches the required feature level. Returns False if the node stops first."""
         while not self._stop_event.is_set():
-            if (await self._query_node_status()).get("feature_level", 1) >= ETCD_LEVEL:
+            if (await self._query_node_status()).get("feature_level", 1) >= ETCD_MIN_FEATURE_LEVEL:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)

@@ -38,8 +38,8 @@ from danube_raft.node.handler import SUPERUSER, Credentials, Envelope, unpack_ca
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
-from danube_raft.node.readiness import NOT_CAUGHT_UP
-from danube_raft.node.system.logs import LINES_MAX, LogRateLimiter
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
+from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, LogRateLimiter
 from danube_raft.wire import permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_serial, parse_operation
 from danube_raft.wire.commands import ANONYMOUS, Command, to_command, to_keyed_command
@@ -241,9 +241,9 @@ class Access(Service):
         self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN_CREDENTIAL
     ) -> DanubeRaftError:
         if not self._is_caught_up():
-            return NoLeader(NOT_CAUGHT_UP)
+            return NoLeader(NOT_CAUGHT_UP_MESSAGE)
         self._replica.counters[reason] += 1
-        if len(self._denial_messages) < LINES_MAX:
+        if len(self._denial_messages) < LINES_PER_WINDOW_MAX:
             # Escape the message, because a key may contain line breaks that would forge log lines.
             owner_suffix = f" (key owner {key_owner.key_owner})" if key_owner.key_owner else ""
             self._denial_messages.append(ascii(error.message)[1:-1] + owner_suffix)

@@ -37,7 +37,7 @@ from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.readiness import NOT_CAUGHT_UP
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_levels, level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
@@ -114,7 +114,7 @@ class Admission(Service):
             return
         can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
         if not (can_serve_stale and kind == READ and request.fields[CONSISTENCY] == STALE):
-            raise NoLeader(NOT_CAUGHT_UP)
+            raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
 
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
@@ -125,7 +125,7 @@ class Admission(Service):
             level_2.check(request.fields)
             # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
             if request.key == ANONYMOUS and self._replica.identity.node_id not in machine.member_ids:
-                raise NoLeader(NOT_CAUGHT_UP)
+                raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
         feature_levels.check_operation(OPERATIONS[request.fields[OP]], machine.feature_level)
 
     def check_space(self, request: ClientRequest) -> None:

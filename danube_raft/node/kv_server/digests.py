@@ -36,7 +36,15 @@ from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, JobSteps, Outcome, StartJob
+from danube_raft.node.system.forked_job import (
+    ABANDONED,
+    JobFailure,
+    JobRunner,
+    JobSteps,
+    Outcome,
+    SnapshotEncoder,
+    StartJob,
+)
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.cluster_operations import (
     DigestOp,
@@ -63,7 +71,7 @@ class _Comparison(NamedTuple):
     verdict: Verdict
 
 
-def hash_state(machine: Machine, encode: Encode) -> JobSteps:
+def hash_state(machine: Machine, encode: SnapshotEncoder) -> JobSteps:
     """Compute the SHA-256 of the current state. Its encoding (`kv/snapshot.py`) is identical on every replica."""
     hasher, chunks = hashlib.sha256(), encode(machine)
     yield

@@ -41,7 +41,15 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, JobSteps, Outcome, StartJob
+from danube_raft.node.system.forked_job import (
+    ABANDONED,
+    JobFailure,
+    JobRunner,
+    JobSteps,
+    Outcome,
+    SnapshotEncoder,
+    StartJob,
+)
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
 from danube_raft.wire.cluster_operations import (
@@ -80,7 +88,7 @@ def estimate_duration_ms(state_bytes: int) -> int:
     return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATE_BYTES_PER_MS
 
 
-def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> JobSteps:
+def write_snapshot(files: SnapshotFiles, machine: Machine, encode: SnapshotEncoder) -> JobSteps:
     """Write a snapshot of the current state. Decode the result with `decode_snapshot_meta`.
 
     The job first waits for the chain hash of the log up to and including the last applied entry.
@@ -108,7 +116,7 @@ def decode_snapshot_meta(result: bytes) -> SnapshotMeta:
     return SnapshotMeta(*codec.unpack(result))
 
 
-def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: Encode) -> JobSteps:
+def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: SnapshotEncoder) -> JobSteps:
     """Verify a snapshot and delete it if it is corrupt. The result describes the corruption, or is empty."""
     yield
     try:

@@ -2,10 +2,10 @@
 
 - Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
   which they arrive.
-- Consecutive Writes share one fsync, up to 1/`GROUPS_PER_CREDIT` of the credit that consensus has for unacknowledged
-  writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit while the
-  second group is being written. A CommitIndex within a group takes effect after the group's fsync, never before a
-  preceding write.
+- Consecutive Writes share one fsync, up to 1/`WRITE_GROUPS_PER_WINDOW` of the credit that consensus has for
+  unacknowledged writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit
+  while the second group is being written. A CommitIndex within a group takes effect after the group's fsync, never
+  before a preceding write.
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
   the term and vote are also in the durable mark (`storage/mark_keeper.py`).
 - A failed write is never acknowledged and never retried. The error propagates from `tick` and terminates the process.
@@ -39,11 +39,11 @@ from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.status import LogStatus
 from danube_raft.wire.term_starts import pack_term_starts, unpack_term_starts
 
-GROUPS_PER_CREDIT = 4
+WRITE_GROUPS_PER_WINDOW = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
 
-_MUTATIONS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
-_Job = _MUTATIONS | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
+_MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
+_Job = _MUTATING_JOBS | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
 
 
 class LogWriter(Handler):
@@ -68,21 +68,21 @@ class LogWriter(Handler):
         super().__init__()
         config = boot.config
         self._store = store
-        self._mark = MarkKeeper(
+        self._mark_keeper = MarkKeeper(
             mark_file, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id
         )
-        self._replaces = boot.replaces
+        self._previous_node_ids = boot.replaces
         self._snapshot_io = snapshot_io
         self._pid = boot.pid
-        self._group_max_bytes = config.unacked_write_max_bytes // GROUPS_PER_CREDIT
+        self._write_group_max_bytes = config.unacked_write_max_bytes // WRITE_GROUPS_PER_WINDOW
         self._jobs: deque[_Job] = deque()
         self._stopwatch = stopwatch
         self._fsync_durations = Histogram()
-        self._free_bytes = free_bytes
+        self._measure_free_bytes = free_bytes
         self._read_only = boot.read_only
         self._space_check_ms = config.space_check_ms
         self._space_check_at = NEVER
-        self._seq = 0
+        self._last_write_seq = 0
         self._now = 0
         self._ready = False
 
@@ -94,20 +94,20 @@ class LogWriter(Handler):
     def start(self, now: int) -> None:
         """Recover the log and report it to consensus. Raises RaftStateLost, NewerFormat or DiskFailed."""
         self._now = now
-        recovered = self._mark.open(now, self._replaces, read_only=self._read_only)
-        self._space_check_at = NEVER if self._free_bytes is None else now
+        recovered_log = self._mark_keeper.open(now, self._previous_node_ids, read_only=self._read_only)
+        self._space_check_at = NEVER if self._measure_free_bytes is None else now
         self._ready = True
         self._send(
             local.Recovered(
-                hard_state=recovered.hard_state,
-                purged_index=recovered.purged.index,
-                purged_term=recovered.purged.term,
-                last_index=recovered.last.index,
-                last_stamp_ms=recovered.last_stamp_ms,
-                runs=recovered.runs,
-                configurations=recovered.configurations,
+                hard_state=recovered_log.hard_state,
+                purged_index=recovered_log.purged.index,
+                purged_term=recovered_log.purged.term,
+                last_index=recovered_log.last.index,
+                last_stamp_ms=recovered_log.last_stamp_ms,
+                runs=recovered_log.runs,
+                configurations=recovered_log.configurations,
                 pid=self._pid,
-                commit_index=min(self._mark.commit_index, recovered.last.index),
+                commit_index=min(self._mark_keeper.commit_index, recovered_log.last.index),
             )
         )
 
@@ -115,7 +115,7 @@ class LogWriter(Handler):
         """Queue a message for `tick`, so that writes that arrive together share one fsync."""
         assert edge == CONSENSUS
         assert isinstance(message, _Job), f"unexpected message for the log-writer: {type(message).__name__}"
-        assert not (self._read_only and isinstance(message, _MUTATIONS)), "a read-only node must not write"
+        assert not (self._read_only and isinstance(message, _MUTATING_JOBS)), "a read-only node must not write"
         self._now = now
         self._jobs.append(message)
 
@@ -125,82 +125,82 @@ class LogWriter(Handler):
         Any error terminates the process.
         """
         self._now = now
-        self._mark.tick(now)
+        self._mark_keeper.tick(now)
         processed_bytes = 0
-        while self._jobs and processed_bytes < self._group_max_bytes:
+        while self._jobs and processed_bytes < self._write_group_max_bytes:
             try:
-                processed_bytes += self._execute_next(self._group_max_bytes - processed_bytes)
+                processed_bytes += self._execute_next_jobs(self._write_group_max_bytes - processed_bytes)
             except HistoryConflict:
                 raise  # this log is intact
             except Corrupt as error:
                 raise RaftStateLost(error.message) from None
-        if self._free_bytes is not None and now >= self._space_check_at:
+        if self._measure_free_bytes is not None and now >= self._space_check_at:
             self._space_check_at = now + self._space_check_ms
             self._snapshot_io.tick(now)
-            self._send(local.FreeSpace(self._free_bytes(), self._fsync_durations.summarize_recent()))
+            self._send(local.FreeSpace(self._measure_free_bytes(), self._fsync_durations.summarize_recent()))
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
         if self._jobs:
             return self._now
-        return min(self._mark.tick_at, self._space_check_at)
+        return min(self._mark_keeper.tick_at, self._space_check_at)
 
     def report(self, now: int) -> LogStatus:  # noqa: ARG002
         return {"log_fsync_seconds": self._fsync_durations.report()}
 
     def close(self) -> None:
         self._snapshot_io.close()
-        self._mark.close()
+        self._mark_keeper.close()
         self._store.close()
 
-    def _execute_next(self, max_bytes: int) -> int:
+    def _execute_next_jobs(self, max_bytes: int) -> int:
         """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
-        group: list[local.Write] = []
-        size = commit_index = 0
-        while self._jobs and size < max_bytes:
+        write_group: list[local.Write] = []
+        group_bytes = commit_index = 0
+        while self._jobs and group_bytes < max_bytes:
             job = self._jobs[0]
             if isinstance(job, local.Write):
-                self._advance_seq(job.seq)
-                group.append(job)
-                size += sum(map(entry_bytes, job.entries))
-            elif group and isinstance(job, local.CommitIndex):
+                self._advance_write_seq(job.seq)
+                write_group.append(job)
+                group_bytes += sum(map(entry_bytes, job.entries))
+            elif write_group and isinstance(job, local.CommitIndex):
                 commit_index = job.index
             else:
                 break
             self._jobs.popleft()
-        if not group:
-            return self._execute(self._jobs.popleft())
-        self._mark.before_write(group)
+        if not write_group:
+            return self._execute_job(self._jobs.popleft())
+        self._mark_keeper.before_write(write_group)
         started_ns = self._stopwatch()
-        self._store.write(group)
+        self._store.write(write_group)
         self._fsync_durations.observe(self._stopwatch() - started_ns)
-        self._mark.after_write(group)
+        self._mark_keeper.after_write(write_group)
         if commit_index:
-            self._mark.record_commit(commit_index)
-        self._send(local.Durable(group[-1].seq))
-        return size
+            self._mark_keeper.record_commit(commit_index)
+        self._send(local.Durable(write_group[-1].seq))
+        return group_bytes
 
-    def _execute(self, job: _Job) -> int:
+    def _execute_job(self, job: _Job) -> int:
         """Execute one job. Returns the number of bytes read or written."""
         if isinstance(job, local.InstallPoint):
-            self._advance_seq(job.seq)
-            self._mark.before_install()
+            self._advance_write_seq(job.seq)
+            self._mark_keeper.before_install()
             log_start = LogBase(job.stamp_ms, job.configuration)
             term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
             self._store.install_snapshot(job.index, job.term, job.chain, log_start, term_starts)
-            self._mark.after_install()
+            self._mark_keeper.after_install()
             self._send(local.Durable(job.seq))
         elif isinstance(job, local.Purge):
-            self._mark.before_purge(job.index)
+            self._mark_keeper.before_purge(job.index)
             self._store.purge(job.index, LogBase(job.stamp_ms, job.configuration))
         elif isinstance(job, local.CommitIndex):
-            self._mark.record_commit(job.index)
+            self._mark_keeper.record_commit(job.index)
         elif isinstance(job, local.GetChain):
             if not self._read_only:
-                self._mark.before_snapshot(job.index)
+                self._mark_keeper.before_snapshot(job.index)
             self._send(local.Chain(*self._store.position_at(job.index)))
         elif isinstance(job, local.GetOutline | local.CompareEntry):
-            self._send(self._inspect(job))
+            self._send(self._read_for_history_check(job))
         elif isinstance(job, local.ReadChunk):
             chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)
@@ -216,18 +216,18 @@ class LogWriter(Handler):
             return sum(map(entry_bytes, entries))
         return 0
 
-    def _inspect(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
+    def _read_for_history_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
         """Return what a history check needs from the log."""
         store = self._store
         if isinstance(job, local.CompareEntry):
             stored_entries = store.read(job.entry.index, job.entry.index, 0)
             return local.EntryCompared(job.id, stored_entries not in ((), (job.entry,)))
-        term_starts, chain = pack_term_starts(store.term_starts), store.chain_at(job.index)
-        return local.Outline(job.follower_id, job.id, job.index, term_starts, store.last.index, chain)
+        term_starts, chain_hash = pack_term_starts(store.term_starts), store.chain_at(job.index)
+        return local.Outline(job.follower_id, job.id, job.index, term_starts, store.last.index, chain_hash)
 
-    def _advance_seq(self, seq: int) -> None:
-        assert seq == self._seq + 1, f"write {seq} came after write {self._seq}"
-        self._seq = seq
+    def _advance_write_seq(self, seq: int) -> None:
+        assert seq == self._last_write_seq + 1, f"write {seq} came after write {self._last_write_seq}"
+        self._last_write_seq = seq
 
     def _send(self, message: local.Message) -> None:
         self.outbox.append((CONSENSUS, message))

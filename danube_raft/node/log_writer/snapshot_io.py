@@ -9,7 +9,8 @@
 - If a local snapshot is unreadable or truncated, the reply is an empty chunk, and the sender restarts the transfer
   (`consensus/snapshot_sender.py`).
 - A snapshot stays open while it is being sent, so the transfer survives its deletion. It is closed if no chunk has
-  been read for `IDLE_MS`. Reading the first chunk reopens the file by name, which may pick up a replacement.
+  been read for `READER_IDLE_TIMEOUT_MS`. Reading the first chunk reopens the file by name, which may pick up a
+  replacement.
 
 Consensus decides which snapshots are needed, and sends and receives the chunks.
 """
@@ -24,7 +25,7 @@ from danube_raft.storage.snapshot_file import ChunkReader, SnapshotMeta
 from danube_raft.storage.snapshot_store import IncomingSnapshot, SnapshotDir
 from danube_raft.wire import local
 
-IDLE_MS = 10_000
+READER_IDLE_TIMEOUT_MS = 10_000
 """An active transfer reads much more often than this, if only to resend an unconfirmed chunk."""
 
 log = logging.getLogger("danube_raft.log_writer")
@@ -42,8 +43,8 @@ class SnapshotIo:
         self._on_progress = on_progress
         self._open_snapshots: dict[SnapshotMeta, tuple[ChunkReader, int]] = {}
         """The snapshots that are being sent: the open file, and when it was last read."""
-        self._incoming: IncomingSnapshot | None = None
-        self._last_completed: SnapshotMeta | None = None
+        self._incoming_snapshot: IncomingSnapshot | None = None
+        self._last_received_snapshot: SnapshotMeta | None = None
 
     def read(self, job: local.ReadChunk, now: int) -> local.Chunk:
         """Read a chunk of a local snapshot. The chunk is empty if the snapshot cannot be read."""
@@ -75,7 +76,11 @@ class SnapshotIo:
 
     def tick(self, now: int) -> None:
         """Close the snapshots that are no longer being sent."""
-        for meta in [meta for meta, (_, read_at) in self._open_snapshots.items() if now - read_at >= IDLE_MS]:
+        for meta in [
+            meta
+            for meta, (_, last_read_at) in self._open_snapshots.items()
+            if now - last_read_at >= READER_IDLE_TIMEOUT_MS
+        ]:
             self._close_snapshot(meta)
 
     def _close_snapshot(self, meta: SnapshotMeta) -> None:
@@ -86,36 +91,36 @@ class SnapshotIo:
     def write_chunk(self, job: local.StageChunk) -> local.ChunkStaged:
         """Add a received chunk to its snapshot. Raises DiskFailed."""
         meta = SnapshotMeta(job.index, job.term, self._cluster_id, job.chain, job.size_bytes, job.sha256)
-        if meta == self._last_completed:
+        if meta == self._last_received_snapshot:
             return local.ChunkStaged(meta.index, meta.term, meta.size, complete=True)
         try:
-            incoming = self._open_incoming(meta)
-            next_offset = incoming.receive(job.offset, job.data)
-            if not incoming.is_complete:
+            incoming_snapshot = self._open_incoming_snapshot(meta)
+            next_offset = incoming_snapshot.receive(job.offset, job.data)
+            if not incoming_snapshot.is_complete:
                 return local.ChunkStaged(meta.index, meta.term, next_offset, complete=False)
-            self._last_completed = incoming.finish(self._on_progress)
+            self._last_received_snapshot = incoming_snapshot.finish(self._on_progress)
         except (Corrupt, NewerFormat) as error:
             log.warning(
                 "the snapshot received from the leader is unusable: %s; discarding it and requesting it again",
                 error.message,
             )
-            self._incoming = None
+            self._incoming_snapshot = None
             return local.ChunkStaged(meta.index, meta.term, 0, complete=False)
-        self._incoming = None
+        self._incoming_snapshot = None
         return local.ChunkStaged(meta.index, meta.term, meta.size, complete=True)
 
     def close(self) -> None:
         """Close all files. The next start deletes an unfinished snapshot."""
-        if self._incoming is not None:
-            self._incoming.release()
-            self._incoming = None
+        if self._incoming_snapshot is not None:
+            self._incoming_snapshot.release()
+            self._incoming_snapshot = None
         for meta in list(self._open_snapshots):
             self._close_snapshot(meta)
 
-    def _open_incoming(self, meta: SnapshotMeta) -> IncomingSnapshot:
-        if self._incoming is not None and self._incoming.meta != meta:
-            self._incoming.abort()
-            self._incoming = None
-        if self._incoming is None:
-            self._incoming = self._store.start_receiving(meta)
-        return self._incoming
+    def _open_incoming_snapshot(self, meta: SnapshotMeta) -> IncomingSnapshot:
+        if self._incoming_snapshot is not None and self._incoming_snapshot.meta != meta:
+            self._incoming_snapshot.abort()
+            self._incoming_snapshot = None
+        if self._incoming_snapshot is None:
+            self._incoming_snapshot = self._store.start_receiving(meta)
+        return self._incoming_snapshot

@@ -51,9 +51,9 @@ CHECK_INTERVAL_S = 5.0
 """The interval between checks of the directory, unless backups are due more often."""
 RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 """The polling interval while waiting for the snapshot."""
-ABANDONED_S = 86_400
+ABANDONED_FILE_AGE_S = 86_400
 """An unfinished file that has not been modified for this long was left by a node that crashed and never returned."""
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
@@ -96,7 +96,7 @@ class BackupScheduler:
         self._directory = Path(config.backup_dir)
         self._client = LoopbackClient(config.client_listen)
         self._closing = threading.Event()
-        self._renew_at: float | None = None
+        self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
         self._update_status(
             backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error=""
@@ -115,18 +115,18 @@ class BackupScheduler:
         self._view.backup = self._view.backup | changes
 
     def _run(self) -> None:
-        delay_s = POLL_S
+        delay_s = POLL_INTERVAL_S
         with suppress(_ShutdownRequested):
             while not self._closing.wait(min(delay_s, self._config.backup_ms / 4_000)):
-                delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_S
+                delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_INTERVAL_S
 
     def _back_up_if_due(self) -> float:
         """Take a backup if one is due. Returns the delay in seconds until the next check."""
         try:
-            if self._is_due():
+            if self._is_backup_due():
                 with self._hold_lease():
                     # Another node may have just taken the backup.
-                    if self._is_due():
+                    if self._is_backup_due():
                         self._take_backup()
         except errors.LeaseExists:
             pass
@@ -136,7 +136,7 @@ class BackupScheduler:
             return RETRY_DELAY_S
         return CHECK_INTERVAL_S
 
-    def _is_due(self) -> bool:
+    def _is_backup_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
         with convert_os_errors(self._directory, "use backup_dir"):
             # Do not create the directory, because its volume may not be mounted.
@@ -150,11 +150,13 @@ class BackupScheduler:
                 for backup in list_backups(self._directory, self._view.identity.cluster_id)
                 if backup.started_at < now + interval_s
             ]
-            latest_at, size = (backups[-1].started_at, backups[-1].path.stat().st_size) if backups else (0.0, 0)
-        self._update_status(backup_at_ms=int(latest_at * 1_000), backup_bytes=size)
-        if now - latest_at < interval_s:
+            latest_backup_at, latest_backup_bytes = (
+                (backups[-1].started_at, backups[-1].path.stat().st_size) if backups else (0.0, 0)
+            )
+        self._update_status(backup_at_ms=int(latest_backup_at * 1_000), backup_bytes=latest_backup_bytes)
+        if now - latest_backup_at < interval_s:
             self._update_status(backup_error="")
-        return now - latest_at >= interval_s
+        return now - latest_backup_at >= interval_s
 
     # ---------------------------------------------------------------- the node
 
@@ -177,25 +179,25 @@ class BackupScheduler:
         if self._request(StatusOp()).status["feature_level"] > 1:
             with suppress(errors.NoSpace):
                 self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
-                self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
+                self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
         try:
             yield
         finally:
-            if self._renew_at is not None:
-                self._renew_at = None
+            if self._renew_lease_at is not None:
+                self._renew_lease_at = None
                 # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
                     self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
 
-    def _keep_alive(self) -> None:
+    def _keep_lease_alive(self) -> None:
         """Renew the lease when due, and raise _ShutdownRequested on shutdown.
 
         Must be called frequently during a backup.
         """
         if self._closing.is_set():
             raise _ShutdownRequested
-        if self._renew_at is not None and time.monotonic() >= self._renew_at:
-            self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
+        if self._renew_lease_at is not None and time.monotonic() >= self._renew_lease_at:
+            self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):
                 self._request(LeaseKeepAliveOp(leases=(BACKUP_LEASE_ID,)))
 
@@ -204,13 +206,13 @@ class BackupScheduler:
         self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
         deadline = time.monotonic() + self._config.snapshot_max_ms / 1_000
         result = self._request(SnapshotTakeOp())
-        repeated_op = SnapshotTakeOp(index=result.requested_index)
+        poll_op = SnapshotTakeOp(index=result.requested_index)
         while result.snapshot is None:
             if time.monotonic() > deadline:
                 raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
-            self._closing.wait(POLL_S)
-            self._keep_alive()
-            result = self._request(repeated_op)
+            self._closing.wait(POLL_INTERVAL_S)
+            self._keep_lease_alive()
+            result = self._request(poll_op)
         snapshot = read_as(SnapshotRow, result.snapshot)
         return SnapshotMeta(
             snapshot.last_index,
@@ -230,8 +232,8 @@ class BackupScheduler:
         temporary_path = self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{TEMP_SUFFIX}"
         try:
             with convert_os_errors(path, "write"):
-                self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, temporary_path)
-                if verify(temporary_path, identity.cluster_id, self._keep_alive).sha256 != meta.sha256:
+                self._copy_file(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, temporary_path)
+                if verify(temporary_path, identity.cluster_id, self._keep_lease_alive).sha256 != meta.sha256:
                     raise errors.Corrupt(
                         f"checksum mismatch: {temporary_path} differs from the source snapshot; check the backup disk"
                     )
@@ -250,28 +252,28 @@ class BackupScheduler:
         except errors.DiskFailed as error:
             log.warning("%s", error.message)
 
-    def _delete_old_backups(self, newest: Path, cluster_id: int) -> None:
-        older = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest.name]
-        for path in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
+    def _delete_old_backups(self, newest_path: Path, cluster_id: int) -> None:
+        older_paths = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest_path.name]
+        for path in older_paths[: max(0, len(older_paths) + 1 - self._config.backup_keep)]:
             path.unlink(missing_ok=True)
         temporary_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
         for path in self._directory.iterdir():
             with suppress(FileNotFoundError):
-                if temporary_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_S:
+                if temporary_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_FILE_AGE_S:
                     path.unlink()
 
-    def _copy(self, source: Path, target: Path) -> None:
+    def _copy_file(self, source: Path, target: Path) -> None:
         # Always create a new file, because an existing file may have other permissions or be a link.
         target.unlink(missing_ok=True)
         with (
-            closing(ChunkReader(source)) as original,
-            open(target, "xb", opener=partial(os.open, mode=0o600)) as copy,
+            closing(ChunkReader(source)) as source_reader,
+            open(target, "xb", opener=partial(os.open, mode=0o600)) as target_file,
         ):
-            while chunk := original.read(copy.tell(), SYNC_BYTES):
-                self._keep_alive()
-                copy.write(chunk)
-                copy.flush()
+            while chunk := source_reader.read(target_file.tell(), SYNC_BYTES):
+                self._keep_lease_alive()
+                target_file.write(chunk)
+                target_file.flush()
                 # Fsync each chunk, so that log writes on the same disk are not stalled for long.
-                os.fsync(copy.fileno())
+                os.fsync(target_file.fileno())
             # Evict the file from the page cache, so that verification reads the disk.
-            os.posix_fadvise(copy.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            os.posix_fadvise(target_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -86,9 +86,9 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
 
     Returns None if no such process has exited yet, or its error report has not arrived.
     """
-    exited = [child for child in children if child.describe_exit()]
-    failed = (child for child in exited if is_root_cause(child.error))
-    return next(failed, next((child for child in exited if child.process.returncode <= 0), None))
+    exited_children = [child for child in children if child.describe_exit()]
+    failed_children = (child for child in exited_children if is_root_cause(child.error))
+    return next(failed_children, next((child for child in exited_children if child.process.returncode <= 0), None))
 
 
 def find_crashed(children: Sequence[Child]) -> Child | None:

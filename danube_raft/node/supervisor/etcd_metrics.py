@@ -13,9 +13,9 @@ from prometheus_client.core import Metric
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-UNARY = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
-WATCH = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
-LEASE = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Lease"}
+UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
+WATCH_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
+LEASE_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Lease"}
 
 ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_server_has_leader", "has_leader", {}),
@@ -34,7 +34,7 @@ ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_network_peer_received_bytes", "peer_received_bytes", {}),
     ("etcd_network_peer_sent_bytes", "peer_sent_bytes", {}),
     ("etcd_network_peer_round_trip_time_seconds", "peer_round_trip_seconds", {}),
-    ("grpc_server_handling_seconds", "write_seconds", UNARY | {"grpc_method": "Put"}),
+    ("grpc_server_handling_seconds", "write_seconds", UNARY_LABELS | {"grpc_method": "Put"}),
 )
 """Each row has etcd's name, the native name without its prefix, and the extra labels that etcd's metric carries."""
 
@@ -50,11 +50,11 @@ def etcd_aliases(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
     """Derive etcd's metrics from the native metrics in `native_metrics`, which is keyed by name without the prefix."""
     for name, native_name, labels in ALIASES:
         if native_name in native_metrics:
-            original = native_metrics[native_name]
-            alias = Metric(name, f"etcd-compatible alias of {original.name}.", original.type)
-            for sample in original.samples:
+            native_metric = native_metrics[native_name]
+            alias = Metric(name, f"etcd-compatible alias of {native_metric.name}.", native_metric.type)
+            for sample in native_metric.samples:
                 alias.add_sample(
-                    name + sample.name.removeprefix(original.name), sample.labels | dict(labels), sample.value
+                    name + sample.name.removeprefix(native_metric.name), sample.labels | dict(labels), sample.value
                 )
             yield alias
 
@@ -75,9 +75,11 @@ def etcd_aliases(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
         "Number of messages that could not be sent to peers.",
         send_failures,
     )
-    memory = values_by_label("process_resident_memory_bytes", "process")
+    memory_by_process = values_by_label("process_resident_memory_bytes", "process")
     # The forked snapshot and digest processes share most of their memory with the kv-server.
-    resident_bytes = sum(size for process, size in memory.items() if process not in ("snapshot", "digest"))
+    resident_bytes = sum(
+        process_bytes for process, process_bytes in memory_by_process.items() if process not in ("snapshot", "digest")
+    )
     yield _single_value_metric(
         "process_resident_memory_bytes",
         "gauge",
@@ -102,24 +104,24 @@ def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> 
 def _grpc_metrics(
     requests: float, responses: float, errors: Mapping[str, float], watches_opened: float, watches_closed: float
 ) -> Iterator[Metric]:
-    started = Metric(
+    started_metric = Metric(
         "grpc_server_started",
         "Number of requests received and watches opened, over all client protocols.",
         "counter",
     )
-    for labels, count in ((UNARY, requests), (WATCH, watches_opened), (LEASE, 0)):
-        started.add_sample("grpc_server_started_total", labels, count)
-    by_code = {"OK": responses, "Unavailable": 0.0}
+    for labels, count in ((UNARY_LABELS, requests), (WATCH_LABELS, watches_opened), (LEASE_LABELS, 0)):
+        started_metric.add_sample("grpc_server_started_total", labels, count)
+    counts_by_code = {"OK": responses, "Unavailable": 0.0}
     for error, count in errors.items():
         code = GRPC_CODES.get(error, "InvalidArgument")
-        by_code[code] = by_code.get(code, 0) + count
-    handled = Metric(
+        counts_by_code[code] = counts_by_code.get(code, 0) + count
+    handled_metric = Metric(
         "grpc_server_handled",
         "Number of requests completed and watches closed, over all client protocols, by gRPC status code.",
         "counter",
     )
-    for code, count in by_code.items():
-        handled.add_sample("grpc_server_handled_total", UNARY | {"grpc_code": code}, count)
-    for labels, count in ((WATCH, watches_closed), (LEASE, 0)):
-        handled.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
-    yield from (started, handled)
+    for code, count in counts_by_code.items():
+        handled_metric.add_sample("grpc_server_handled_total", UNARY_LABELS | {"grpc_code": code}, count)
+    for labels, count in ((WATCH_LABELS, watches_closed), (LEASE_LABELS, 0)):
+        handled_metric.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
+    yield from (started_metric, handled_metric)

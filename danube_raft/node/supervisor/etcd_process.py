@@ -3,9 +3,9 @@
 The process is monitored like the three core processes, but if it fails, it is restarted alone. It also survives a
 restart of the core processes, because some etcd clients never reopen a closed watch.
 
-The node is ready only when the etcd port is listening. The exception is a cluster below ETCD_LEVEL, because a rolling
-upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised its
-level before the kv-server is ready (`kv_server/level_raiser.py`).
+The node is ready only when the etcd port is listening. The exception is a cluster below ETCD_MIN_FEATURE_LEVEL, because
+a rolling upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised
+its level before the kv-server is ready (`kv_server/level_raiser.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import cast
 
 from danube_raft import errors
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import ETCD, ETCD_LEVEL
+from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
@@ -50,7 +50,7 @@ class EtcdProcess:
         """Why the process last exited; empty once its port listens."""
         self._url = url
         self._child: Child | None = None
-        self._start_at = 0
+        self._next_start_at = 0
         self._restart_delay_ms = RESTART_DELAY_MIN_MS
         self._ready_at = 0
         self.boot: Boot | None = None
@@ -70,24 +70,24 @@ class EtcdProcess:
         """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
             return ""
-        # Below ETCD_LEVEL the port does not listen anyway, so a process that runs again has recovered.
-        has_recovered = feature_level < ETCD_LEVEL and any(view.report for view in self.view)
+        # Below ETCD_MIN_FEATURE_LEVEL the port does not listen anyway, so a process that runs again has recovered.
+        has_recovered = feature_level < ETCD_MIN_FEATURE_LEVEL and any(view.report for view in self.view)
         if self.failure and not has_recovered:
             return f"the etcd port is not listening: {self.failure}"
-        return "the etcd port is not listening yet" if feature_level >= ETCD_LEVEL else ""
+        return "the etcd port is not listening yet" if feature_level >= ETCD_MIN_FEATURE_LEVEL else ""
 
-    def monitor(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
+    def monitor(self, now: int, start_child: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.
 
-        `start` spawns a process, given its name, its boot parameters and its watchdog timeout in ms.
+        `start_child` spawns a process, given its name, its boot parameters and its watchdog timeout in ms.
         Returns the scheduled restart if the process has failed.
         """
         if not self._url or self.boot is None:
             return None
         child = self._child
         if child is None:
-            if now >= self._start_at:
-                self._child = start(ETCD, self.boot, WATCHDOG_TIMEOUT_MS)
+            if now >= self._next_start_at:
+                self._child = start_child(ETCD, self.boot, WATCHDOG_TIMEOUT_MS)
             return None
         has_exited = child.describe_exit() is not None
         self._receive(child, now)
@@ -109,9 +109,9 @@ class EtcdProcess:
             self._restart_delay_ms = RESTART_DELAY_MIN_MS
         log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
         self.failure = reason
-        self._start_at, self._ready_at = now + self._restart_delay_ms, 0
+        self._next_start_at, self._ready_at = now + self._restart_delay_ms, 0
         self._restart_delay_ms = min(2 * self._restart_delay_ms, RESTART_DELAY_MAX_MS)
-        self._close(child)
+        self._kill_and_close(child)
 
     def _receive(self, child: Child, now: int) -> None:
         for message in drain(child.edge):
@@ -141,9 +141,9 @@ class EtcdProcess:
     def kill(self) -> None:
         """Kill the process immediately."""
         if self._child is not None:
-            self._close(self._child)
+            self._kill_and_close(self._child)
 
-    def _close(self, child: Child) -> None:
+    def _kill_and_close(self, child: Child) -> None:
         child.process.kill()
         child.process.wait()
         child.close()

@@ -51,16 +51,16 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
     return reasons
 
 
-def unready_reasons(view: NodeView, now: int, loopback: LoopbackClient) -> list[str]:
+def unready_reasons(view: NodeView, now: int, loopback_client: LoopbackClient) -> list[str]:
     """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
     if view.phase == BOOTSTRAPPING:
         return [view.wait_reason() or "the node is starting"]
-    reasons = unhealthy_reasons(view, now) or _startup_reasons(view) or _check_read(loopback, view.keys)
+    reasons = unhealthy_reasons(view, now) or _startup_reasons(view) or _failed_read_reasons(loopback_client, view.keys)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if reasons:
         reasons += missing_member_reasons(status)
-    elif etcd_reason := view.etcd_unready:
+    elif etcd_reason := view.etcd_unready_reason:
         reasons = [etcd_reason]
     return reasons + fault_reasons(status)
 
@@ -75,14 +75,14 @@ def _startup_reasons(view: NodeView) -> list[str]:
     ]
 
 
-def _check_read(loopback: LoopbackClient, keys: NodeKeys | None) -> list[str]:
+def _failed_read_reasons(loopback_client: LoopbackClient, keys: NodeKeys | None) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     op = EMPTY_RANGE_READ
-    read = client.pack_request(
+    read_request = client.pack_request(
         op.declaration.name, 1, *op.to_wire(), timeout_ms=READ_DEADLINE_MS, consistency=client.LINEARIZABLE
     )
     try:
-        (reply,) = client.unpack_replies(loopback.request(read, RESPONSE_TIMEOUT_MS, keys))
+        (reply,) = client.unpack_replies(loopback_client.request(read_request, RESPONSE_TIMEOUT_MS, keys))
     except Rejected as error:
         return [error.message]
     is_serving = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
@@ -96,7 +96,7 @@ def check_health(view: NodeView, now: int) -> dict[str, Any]:
     return {"status": status, "reasons": reasons}
 
 
-def check_readiness(view: NodeView, now: int, loopback: LoopbackClient) -> dict[str, Any]:
+def check_readiness(view: NodeView, now: int, loopback_client: LoopbackClient) -> dict[str, Any]:
     """The body of /ready; its status is "ready" or "not ready". May take up to `RESPONSE_TIMEOUT_MS`."""
-    reasons = unready_reasons(view, now, loopback)
+    reasons = unready_reasons(view, now, loopback_client)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}

@@ -3,8 +3,8 @@
 The endpoints respond in every state of the child processes, using their latest reports. No client can block the
 supervisor or exhaust its memory:
 
-- A client must send its request line and headers within `IO_TIMEOUT_S` and `HEAD_MAX_BYTES`, and read the response
-  within `IO_TIMEOUT_S`. The server reads no request body and closes the connection after each response.
+- A client must send its request line and headers within `IO_TIMEOUT_S` and `REQUEST_HEAD_MAX_BYTES`, and read the
+  response within `IO_TIMEOUT_S`. The server reads no request body and closes the connection after each response.
 - At most `CONNECTIONS_MAX` connections are served at a time; `socketserver` has no such limit. A new connection evicts
   the oldest connection whose request has not arrived, so idle connections cannot lock out probes.
 - Only GET and HEAD on the three paths are supported.
@@ -36,9 +36,9 @@ from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 
 IO_TIMEOUT_S = 2.0
-HEAD_MAX_BYTES = 8_192
+REQUEST_HEAD_MAX_BYTES = 8_192
 CONNECTIONS_MAX = 8
-SLOT_WAIT_S = 0.5
+CONNECTION_SLOT_WAIT_S = 0.5
 """How long to wait for an evicted connection to release its slot."""
 ACCEPT_RETRY_S = 0.1
 
@@ -53,13 +53,13 @@ class HealthPort(ThreadingMixIn, TCPServer):
     def __init__(self, config: Config, view: NodeView) -> None:
         """Raises PortInUse."""
         self.view = view
-        self._slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
+        self._connection_slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
         self._idle_connections: OrderedDict[socket.socket, None] = OrderedDict()
         """Connections whose requests have not arrived, oldest first. Several threads modify it, always atomically."""
         self._closing = threading.Event()
         address = config.health_listen
         host, port = split_address("health_listen", address)
-        self.shows_details = config.health_open or is_loopback(host)
+        self.exposes_reasons_and_metrics = config.health_open or is_loopback(host)
         try:
             self.address_family, sockaddr = resolve_for_bind(host, port)
             super().__init__(sockaddr, _RequestHandler)
@@ -87,10 +87,10 @@ class HealthPort(ThreadingMixIn, TCPServer):
 
     def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002 -- an override
         """Acquire a slot for a new connection, evicting the oldest idle connection if none is free."""
-        if not self._slots.acquire(blocking=False):
+        if not self._connection_slots.acquire(blocking=False):
             with contextlib.suppress(KeyError, OSError):
                 self._idle_connections.popitem(last=False)[0].shutdown(socket.SHUT_RDWR)
-            if not self._slots.acquire(timeout=SLOT_WAIT_S):
+            if not self._connection_slots.acquire(timeout=CONNECTION_SLOT_WAIT_S):
                 return False
         self._idle_connections[request] = None
         return True
@@ -105,7 +105,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
         except RuntimeError:
             # The system cannot start another thread. The base class closes the connection.
             self.protect_from_eviction(request)
-            self._slots.release()
+            self._connection_slots.release()
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
@@ -113,7 +113,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
             super().process_request_thread(request, client_address)
         finally:
             self.protect_from_eviction(request)
-            self._slots.release()
+            self._connection_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore clients that disconnected or timed out. Any other error is a bug."""
@@ -143,23 +143,23 @@ class _RequestHandler(BaseHTTPRequestHandler):
         super().setup()
         # The base class applies `timeout` to each read, so a client that trickles bytes could stay connected forever.
         self.rfile.close()
-        self.rfile = BytesIO(self._read_head())
+        self.rfile = BytesIO(self._read_request_head())
 
-    def _read_head(self) -> bytes:
+    def _read_request_head(self) -> bytes:
         deadline = time.monotonic() + IO_TIMEOUT_S
-        head = b""
-        while b"\r\n\r\n" not in head and len(head) < HEAD_MAX_BYTES:
+        request_head = b""
+        while b"\r\n\r\n" not in request_head and len(request_head) < REQUEST_HEAD_MAX_BYTES:
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
                 raise TimeoutError("the request did not arrive in time")
             self.connection.settimeout(remaining_s)
-            chunk = self.connection.recv(HEAD_MAX_BYTES - len(head))
+            chunk = self.connection.recv(REQUEST_HEAD_MAX_BYTES - len(request_head))
             if not chunk:
                 break
-            head += chunk
+            request_head += chunk
         self.server.protect_from_eviction(self.connection)
         self.connection.settimeout(IO_TIMEOUT_S)
-        return head
+        return request_head
 
     def do_GET(self) -> None:
         view, path = self.server.view, self.path.partition("?")[0]
@@ -168,7 +168,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         elif path == "/ready":
             readiness = check_readiness(view, monotonic_ms(), self.server.loopback)
             self._respond_json(readiness, ("ready",))
-        elif path == "/metrics" and not self.server.shows_details:
+        elif path == "/metrics" and not self.server.exposes_reasons_and_metrics:
             body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'
             self._respond(HTTPStatus.FORBIDDEN, "application/json", body)
         elif path == "/metrics":
@@ -190,7 +190,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def _respond_json(self, body: dict[str, Any], ok_statuses: tuple[str, ...]) -> None:
         code = HTTPStatus.OK if body["status"] in ok_statuses else HTTPStatus.SERVICE_UNAVAILABLE
-        if not self.server.shows_details:
+        if not self.server.exposes_reasons_and_metrics:
             body = {"status": body["status"]}
         self._respond(code, "application/json", json.dumps(body).encode() + b"\n")
 

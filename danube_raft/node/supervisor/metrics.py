@@ -23,13 +23,13 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
-from danube_raft.node.histogram import BOUNDS_S
+from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import etcd_aliases
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
 
-PREFIX = "danube_raft_"
+METRIC_PREFIX = "danube_raft_"
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
 GAUGES = {
@@ -77,7 +77,7 @@ GAUGES = {
 }
 """For each process, the help text by metric name. The name is also the key in the process's report."""
 
-_FORKED_JOBS: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
+_PID_FIELD_BY_FORKED_JOB: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
     "snapshot": "snapshot_pid",
     "digest": "digest_pid",
 }
@@ -147,7 +147,7 @@ class NodeCollector(Collector):
         self._supervisor_pid = supervisor_pid
 
     def collect(self) -> Iterable[Metric]:
-        native_metrics = {metric.name.removeprefix(PREFIX): metric for metric in self._native_metrics()}
+        native_metrics = {metric.name.removeprefix(METRIC_PREFIX): metric for metric in self._native_metrics()}
         return [*native_metrics.values(), *etcd_aliases(native_metrics)]
 
     def _backup_report(self) -> dict[str, object]:
@@ -155,10 +155,10 @@ class NodeCollector(Collector):
         status = self._view.backup
         if not status:
             return {}
-        since_s = status["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
+        last_backup_time_s = status["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
         return {
             **status,
-            "backup_age_seconds": max(0, round(time.time() - since_s)),
+            "backup_age_seconds": max(0, round(time.time() - last_backup_time_s)),
             "backup_interval_seconds": status["backup_ms"] / 1_000,
         }
 
@@ -166,121 +166,135 @@ class NodeCollector(Collector):
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
         yield from self._leadership_metrics(reports.get(CONSENSUS, {}))
-        differs_help = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
-        difference = reports.get(KV, {}).get("digest_difference")
-        yield GaugeMetricFamily(PREFIX + "digest_differs", differs_help, value=int(bool(difference)))
+        digest_differs_help = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
+        digest_difference = reports.get(KV, {}).get("digest_difference")
+        yield GaugeMetricFamily(
+            METRIC_PREFIX + "digest_differs", digest_differs_help, value=int(bool(digest_difference))
+        )
         yield _alarm_metric(reports.get(KV, {}))
-        values: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backup_report()}
+        reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backup_report()}
         for build_metric, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
             for process, help_texts in metrics.items():
-                report = values.get(process, {})
+                report = reports_by_process.get(process, {})
                 for name, help_text in help_texts.items():
                     if report.get(name) is not None:
                         yield build_metric(name, help_text, report[name])
         yield from _counter_metrics(reports)
-        errors = CounterMetricFamily(
-            PREFIX + "request_errors",
+        errors_metric = CounterMetricFamily(
+            METRIC_PREFIX + "request_errors",
             "Number of client requests that failed, by error class.",
             labels=["error"],
         )
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
-            errors.add_metric([name], count)
-        yield errors
+            errors_metric.add_metric([name], count)
+        yield errors_metric
         yield from self._process_metrics()
 
     def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
-        node = InfoMetricFamily(
-            PREFIX + "node", "Node ID, cluster ID, boot epoch and public key of this node, as labels."
+        node_info_metric = InfoMetricFamily(
+            METRIC_PREFIX + "node", "Node ID, cluster ID, boot epoch and public key of this node, as labels."
         )
-        node.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
-        yield node
-        yield InfoMetricFamily(PREFIX + "build", "Software version of this node, as a label.", {"version": __version__})
+        node_info_metric.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
+        yield node_info_metric
+        yield InfoMetricFamily(
+            METRIC_PREFIX + "build", "Software version of this node, as a label.", {"version": __version__}
+        )
         has_leader = int(bool(report.get("leader_id")))
-        yield GaugeMetricFamily(PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader)
+        yield GaugeMetricFamily(
+            METRIC_PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader
+        )
         is_leader = int(report.get("role") == "leader")
-        yield GaugeMetricFamily(PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader)
-        lag = GaugeMetricFamily(
-            PREFIX + "peer_lag_entries",
+        yield GaugeMetricFamily(
+            METRIC_PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader
+        )
+        lag_metric = GaugeMetricFamily(
+            METRIC_PREFIX + "peer_lag_entries",
             "Number of log entries by which a peer lags the leader. Exported only by the leader.",
             labels=["peer"],
         )
         for member in report.get("members", ()):
             if member["lag_entries"] is not None and member["node_id"] != self._view.identity.node_id:
-                lag.add_metric([str(member["node_id"])], member["lag_entries"])
-        yield lag
+                lag_metric.add_metric([str(member["node_id"])], member["lag_entries"])
+        yield lag_metric
 
     def _process_metrics(self) -> Iterator[Metric]:
         restarts_help = "Number of restarts of the node's core processes (counted together) or of its etcd process."
-        yield CounterMetricFamily(PREFIX + "restarts", restarts_help, value=self._view.restarts)
+        yield CounterMetricFamily(METRIC_PREFIX + "restarts", restarts_help, value=self._view.restarts)
         last_restart = self._view.last_restart
         yield InfoMetricFamily(
-            PREFIX + "last_restart",
+            METRIC_PREFIX + "last_restart",
             "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), "
             "as labels.",
             {"process": last_restart.process, "cause": last_restart.cause},
         )
-        up = GaugeMetricFamily(
-            PREFIX + "process_up", "1 if the process is running and ready, otherwise 0.", labels=["process"]
+        up_metric = GaugeMetricFamily(
+            METRIC_PREFIX + "process_up", "1 if the process is running and ready, otherwise 0.", labels=["process"]
         )
-        memory = GaugeMetricFamily(
-            PREFIX + "process_resident_memory_bytes",
+        memory_metric = GaugeMetricFamily(
+            METRIC_PREFIX + "process_resident_memory_bytes",
             "Resident memory of each process, in bytes.",
             labels=["process"],
         )
-        cpu_seconds = CounterMetricFamily(
-            PREFIX + "process_cpu_seconds",
+        cpu_metric = CounterMetricFamily(
+            METRIC_PREFIX + "process_cpu_seconds",
             "User and system CPU time of each process, in seconds.",
             labels=["process"],
         )
         process_views = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
         for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
-            up.add_metric([name], int(name in process_views and process_views[name].ready))
+            up_metric.add_metric([name], int(name in process_views and process_views[name].ready))
         kv_report = process_views[KV].report if KV in process_views else {}
         pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in process_views.items()}}
-        pids.update({name: kv_report[field] for name, field in _FORKED_JOBS.items() if kv_report.get(field)})
+        pids.update(
+            {
+                name: kv_report[pid_field]
+                for name, pid_field in _PID_FIELD_BY_FORKED_JOB.items()
+                if kv_report.get(pid_field)
+            }
+        )
         for name, pid in pids.items():
             try:
                 process = psutil.Process(pid)
-                resident_bytes, times = process.memory_info().rss, process.cpu_times()
+                resident_bytes, cpu_times = process.memory_info().rss, process.cpu_times()
             except psutil.Error:
                 continue
-            memory.add_metric([name], resident_bytes)
-            cpu_seconds.add_metric([name], times.user + times.system)
-        yield from (up, memory, cpu_seconds)
+            memory_metric.add_metric([name], resident_bytes)
+            cpu_metric.add_metric([name], cpu_times.user + cpu_times.system)
+        yield from (up_metric, memory_metric, cpu_metric)
 
 
 def _alarm_metric(report: ProcessStatus) -> Metric:
-    family = GaugeMetricFamily(
-        PREFIX + "alarm_active",
+    metric_family = GaugeMetricFamily(
+        METRIC_PREFIX + "alarm_active",
         "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed.",
         labels=["alarm"],
     )
     active_alarms = {alarm for _, alarm in report.get("alarms", ())}
     for alarm in ("nospace", "corrupt"):
-        family.add_metric([alarm], int(alarm in active_alarms))
-    return family
+        metric_family.add_metric([alarm], int(alarm in active_alarms))
+    return metric_family
 
 
 def _gauge(name: str, help_text: str, value: float) -> Metric:
-    return GaugeMetricFamily(PREFIX + name, help_text, value=value)
+    return GaugeMetricFamily(METRIC_PREFIX + name, help_text, value=value)
 
 
 def _counter(name: str, help_text: str, value: float) -> Metric:
-    return CounterMetricFamily(PREFIX + name, help_text, value=value)
+    return CounterMetricFamily(METRIC_PREFIX + name, help_text, value=value)
 
 
 def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
-    buckets, total = [], 0
-    for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), histogram["counts"], strict=True):
-        total += count
-        buckets.append((bound, total))
-    return HistogramMetricFamily(PREFIX + name, help_text, buckets=buckets, sum_value=histogram["sum_s"])
+    buckets, cumulative_count = [], 0
+    for bound, count in zip((*map(str, BUCKET_BOUNDS_S), "+Inf"), histogram["counts"], strict=True):
+        cumulative_count += count
+        buckets.append((bound, cumulative_count))
+    return HistogramMetricFamily(METRIC_PREFIX + name, help_text, buckets=buckets, sum_value=histogram["sum_s"])
 
 
 def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
-    family = CounterMetricFamily(
-        PREFIX + "refused",
+    metric_family = CounterMetricFamily(
+        METRIC_PREFIX + "refused",
         "Number of messages that this node rejected or dropped, by kind. "
         "`danube-raft node status -o simple` shows the same counters.",
         labels=["kind"],
@@ -289,11 +303,11 @@ def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
         for kind, count in report.get("counters", {}).items():
             if kind == CLIENT_CONNECTIONS:
                 yield GaugeMetricFamily(
-                    PREFIX + kind, "Number of open connections to this node's client port.", value=count
+                    METRIC_PREFIX + kind, "Number of open connections to this node's client port.", value=count
                 )
             else:
-                family.add_metric([kind], count)
-    yield family
+                metric_family.add_metric([kind], count)
+    yield metric_family
 
 
 def render(view: NodeView, supervisor_pid: int) -> bytes:

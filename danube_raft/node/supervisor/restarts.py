@@ -5,9 +5,9 @@
   so that the user sees the error.
 - Other failures cause a restart. The first restart is immediate; later restarts back off exponentially from
   `RESTART_DELAY_MS` to `RESTART_DELAY_MAX_MS`.
-- A stable boot resets the failure count. A boot is stable if it was ready for `STABLE_MS`, or ran for
-  `UNREADY_STABLE_MS` without becoming ready, as happens during quorum loss.
-- More than `UNREADY_FAILURES_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are
+- A stable boot resets the failure count. A boot is stable if it was ready for `STABLE_UPTIME_MS`, or ran for
+  `STABLE_UNREADY_UPTIME_MS` without becoming ready, as happens during quorum loss.
+- More than `STARTUP_FAILURES_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are
   a crash loop, and the node exits. The second limit is higher because a node that serves between failures is still
   useful.
 - An I/O error gets one restart, which verifies the whole log. If the disk fails again within `disk_stable_ms`, the node
@@ -30,18 +30,18 @@ from danube_raft.storage.disk_space import Ballast, free_bytes
 
 RESTART_DELAY_MS = 50
 RESTART_DELAY_MAX_MS = 5_000
-STABLE_MS = 60_000
+STABLE_UPTIME_MS = 60_000
 """A boot that was ready for longer than this resets the failure count."""
-UNREADY_STABLE_MS = 3_600_000
+STABLE_UNREADY_UPTIME_MS = 3_600_000
 """A boot that ran for longer than this without becoming ready also resets the failure count."""
-UNREADY_FAILURES_MAX = 10
+STARTUP_FAILURES_MAX = 10
 """Boots that fail immediately reach this limit within 20 s, most of which is backoff."""
 FAILURES_MAX = 50
 """The backoff delays up to this limit total four minutes."""
 
-SPACE_AVAILABLE = "disk space is available again"
+SPACE_AVAILABLE_REASON = "disk space is available again"
 """The reason for restarting a read-only node that can accept writes again."""
-FULL_AGAIN_WINDOW_MS = 60_000
+DISK_FULL_AGAIN_WINDOW_MS = 60_000
 READ_ONLY_HOLD_MS = 1_000
 READ_ONLY_HOLD_MAX_MS = 300_000
 NO_SPACE_RETRY_MS = 5_000
@@ -72,8 +72,8 @@ class BootOutcome:
     def was_stable(self) -> bool:
         """Whether the boot ran long enough to reset the failure count."""
         if self.ready_at:
-            return self.ended_at - self.ready_at > STABLE_MS
-        return self.ended_at - self.started_at > UNREADY_STABLE_MS
+            return self.ended_at - self.ready_at > STABLE_UPTIME_MS
+        return self.ended_at - self.started_at > STABLE_UNREADY_UPTIME_MS
 
 
 class FullDisk:
@@ -84,9 +84,9 @@ class FullDisk:
     another process has used the space of the ballast file, the node retries every `NO_SPACE_RETRY_MS`.
 
     The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
-    single file may need more than is free. If the disk is full again within `FULL_AGAIN_WINDOW_MS`, the node therefore
-    stays read-only regardless of the reported space: for `READ_ONLY_HOLD_MS` at first, doubling each time up to
-    `READ_ONLY_HOLD_MAX_MS`.
+    single file may need more than is free. If the disk is full again within `DISK_FULL_AGAIN_WINDOW_MS`, the node
+    therefore stays read-only regardless of the reported space: for `READ_ONLY_HOLD_MS` at first, doubling each time up
+    to `READ_ONLY_HOLD_MAX_MS`.
     """
 
     def __init__(self, config: Config, data_dir: Path) -> None:
@@ -94,11 +94,11 @@ class FullDisk:
         self._path = data_dir
         self._ballast = Ballast(data_dir, config.ballast_bytes)
         self.read_only = False
-        self._hold_ms = 0
-        self._held_until = 0
-        self._recovered_at: int | None = None
+        self._min_read_only_ms = 0
+        self._read_only_until = 0
+        self._left_read_only_at: int | None = None
 
-    def prepare(self) -> None:
+    def allocate_ballast(self) -> None:
         """Create the ballast file before a start, unless the node is read-only."""
         if not self.read_only:
             self._ballast.allocate(self._config.low_space_bytes)
@@ -109,26 +109,30 @@ class FullDisk:
             return NO_SPACE_RETRY_MS
         self.read_only = True
         self._ballast.release()
-        is_full_again = self._recovered_at is not None and now - self._recovered_at < FULL_AGAIN_WINDOW_MS
-        self._hold_ms = min(max(2 * self._hold_ms, READ_ONLY_HOLD_MS), READ_ONLY_HOLD_MAX_MS) if is_full_again else 0
-        self._held_until = now + self._hold_ms
-        hold_note = f" (for at least {self._hold_ms // 1_000} s)" if self._hold_ms else ""
+        is_full_again = (
+            self._left_read_only_at is not None and now - self._left_read_only_at < DISK_FULL_AGAIN_WINDOW_MS
+        )
+        self._min_read_only_ms = (
+            min(max(2 * self._min_read_only_ms, READ_ONLY_HOLD_MS), READ_ONLY_HOLD_MAX_MS) if is_full_again else 0
+        )
+        self._read_only_until = now + self._min_read_only_ms
+        duration_note = f" (for at least {self._min_read_only_ms // 1_000} s)" if self._min_read_only_ms else ""
         log.warning(
             "the disk that holds %s is full; the node is read-only%s until you free up space",
             self._path,
-            hold_note,
+            duration_note,
         )
         return 0
 
     def has_space_again(self, now: int) -> bool:
         """Whether the node is read-only and could write again."""
-        if not self.read_only or now < self._held_until:
+        if not self.read_only or now < self._read_only_until:
             return False
         return free_bytes(self._path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
 
     def leave_read_only(self, now: int) -> None:
         """Leave read-only mode at the next start, because space is available again."""
-        self._recovered_at = now
+        self._left_read_only_at = now
         self.read_only = False
 
 
@@ -140,12 +144,12 @@ class RestartPolicy:
         self._full_disk = full_disk
         self._disk_failed_at: int | None = None
         self.failures = 0
-        self._unready_failures = 0
+        self._startup_failure_count = 0
 
     def next_delay_ms(self, outcome: BootOutcome) -> int:
         """Return the delay in ms before the next start. Raises Fatal if the node must stay down."""
         error = outcome.error
-        if outcome.reason == SPACE_AVAILABLE:
+        if outcome.reason == SPACE_AVAILABLE_REASON:
             self._full_disk.leave_read_only(outcome.ended_at)
             return 0
         if isinstance(error, errors.DiskFull):
@@ -153,22 +157,22 @@ class RestartPolicy:
         if error is not None and _is_permanent(error, outcome):
             raise error
         if isinstance(error, errors.RaftStateLost):
-            self.failures = self._unready_failures = 0
+            self.failures = self._startup_failure_count = 0
             return 0
         if isinstance(error, errors.DiskFailed):
             self._record_disk_failure(error, outcome.ended_at)
         if outcome.was_stable:
-            self.failures = self._unready_failures = 0
+            self.failures = self._startup_failure_count = 0
         self.failures += 1
-        self._unready_failures = 0 if outcome.ready_at else self._unready_failures + 1
+        self._startup_failure_count = 0 if outcome.ready_at else self._startup_failure_count + 1
         self._check_crash_loop(outcome.reason)
         return 0 if self.failures == 1 else min(RESTART_DELAY_MS << (self.failures - 2), RESTART_DELAY_MAX_MS)
 
     def _check_crash_loop(self, reason: str) -> None:
-        if self._unready_failures > UNREADY_FAILURES_MAX:
-            detail = f"{self._unready_failures} times in a row before becoming ready"
+        if self._startup_failure_count > STARTUP_FAILURES_MAX:
+            detail = f"{self._startup_failure_count} times in a row before becoming ready"
         elif self.failures > FAILURES_MAX:
-            detail = f"{self.failures} times in a row without staying ready for {STABLE_MS // 1_000} s"
+            detail = f"{self.failures} times in a row without staying ready for {STABLE_UPTIME_MS // 1_000} s"
         else:
             return
         raise errors.CrashLoop(f"{reason}; the node failed {detail}, giving up")

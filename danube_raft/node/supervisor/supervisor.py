@@ -33,7 +33,7 @@ from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child, find_crashed, find_root_cause, is_root_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
-from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE, BootOutcome, FullDisk, RestartPolicy
+from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
@@ -46,7 +46,7 @@ from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 PAUSE_THRESHOLD_MS = 1_000
 """If an event-loop iteration is this late, the supervisor itself was paused."""
-STACK_DUMP_MS = 200
+STACK_DUMP_WAIT_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
 PROGRESS_LOG_INTERVAL_MS = 5_000
 """The interval between progress log lines during a long operation."""
@@ -93,20 +93,20 @@ class Supervisor:
         self._stop_descriptors = stop_descriptors
         self._children: list[Child] = []
         self._error: errors.DanubeRaftError | None = None
-        self._culprit = ("", "")
+        self._failed_process_and_cause = ("", "")
         """The process that ended this boot epoch, and the cause, as in `Restart`."""
-        self._loss_reason = ""
+        self._data_loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._first_ready_at = 0
         """When the core processes first served; 0 if they never have."""
-        self._printed_ready = self._notified_ready = False
+        self._has_printed_ready = self._has_notified_systemd_ready = False
         self._ready_at = 0
-        self._log_at = 0
-        self._etcd = EtcdProcess(config.etcd_url, self._render_metrics)
+        self._next_progress_log_at = 0
+        self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
         self._restart_policy = RestartPolicy(config, self._full_disk)
-        self._stuck_ms = {
+        self._watchdog_ms_by_process = {
             LOG: config.log_stuck_ms,
             CONSENSUS: config.consensus_stuck_ms,
             KV: config.kv_stuck_ms,
@@ -116,30 +116,30 @@ class Supervisor:
         """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
         try:
             while (outcome := self._run_boot()) is not None:
-                self._view.record_exit(outcome.reason, _wall_ms(), *self._culprit)
+                self._view.record_exit(outcome.reason, _wall_ms(), *self._failed_process_and_cause)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
-                self._kill()
+                self._kill_children()
                 if isinstance(outcome.error, errors.RaftStateLost):
-                    self._loss_reason = outcome.error.message
+                    self._data_loss_reason = outcome.error.message
                 delay_ms = self._restart_policy.next_delay_ms(outcome)
-                fields = {"reason": outcome.reason, "pause_ms": delay_ms, "failures": self._restart_policy.failures}
+                log_fields = {"reason": outcome.reason, "pause_ms": delay_ms, "failures": self._restart_policy.failures}
                 log.warning(
                     "%s; restarting the core processes in %d ms",
                     outcome.reason,
                     delay_ms,
-                    extra={"fields": fields},
+                    extra={"fields": log_fields},
                 )
                 # All children have exited, so only a shutdown request can interrupt this delay.
                 if self._await_event(delay_ms, self._stop_descriptors):
                     return 0
             self._view.mark_stopping()
             self._systemd.notify_stopping()
-            self._etcd.stop(self._config.stop_timeout_ms)
+            self._etcd_process.stop(self._config.stop_timeout_ms)
             self._stop_in_order()
             return 0
         finally:
-            self._etcd.kill()
-            self._kill()
+            self._etcd_process.kill()
+            self._kill_children()
             # An error may have left a socket open, which would block `term` forever.
             self._context.destroy(linger=0)
 
@@ -149,20 +149,20 @@ class Supervisor:
         """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
         started_at, has_spawned = monotonic_ms(), False
         self._error = None
-        self._culprit = ("", "")
+        self._failed_process_and_cause = ("", "")
         self._ready_at = 0
         self._sent_diagnostics = {}
         try:
-            self._full_disk.prepare()
-            if self._loss_reason:
-                assign_new_id(self._config, self._data_dir, self._loss_reason)
-                self._loss_reason = ""
-            self._start()
+            self._full_disk.allocate_ballast()
+            if self._data_loss_reason:
+                assign_new_id(self._config, self._data_dir, self._data_loss_reason)
+                self._data_loss_reason = ""
+            self._start_core_processes()
             has_spawned = True
             reason = self._monitor()
         except errors.Fatal as error:
             self._error = error
-            self._culprit = (SUPERVISOR, errors.code_name(type(error)))
+            self._failed_process_and_cause = (SUPERVISOR, errors.code_name(type(error)))
             reason = error.message
         if reason is None:
             return None
@@ -170,25 +170,25 @@ class Supervisor:
             reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, bool(self._first_ready_at)
         )
 
-    def _start(self) -> None:
+    def _start_core_processes(self) -> None:
         boot = next_boot(self._config, self._data_dir, self._cluster_keys, read_only=self._full_disk.read_only)
         identity = boot.identity
         clear_run_dir(self._data_dir.path / RUN_DIR)
-        boot = boot._replace(sockets=choose_socket_dir(Path(RUN_DIR)))
-        self._etcd.boot = boot
+        boot = boot._replace(socket_dir=choose_socket_dir(Path(RUN_DIR)))
+        self._etcd_process.boot = boot
         for name in PROCESSES:
-            self._children.append(self._start_child(name, boot, self._stuck_ms[name]))
+            self._children.append(self._start_child(name, boot, self._watchdog_ms_by_process[name]))
         self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
 
-    def _start_child(self, name: str, boot: Boot, stuck_ms: int) -> Child:
+    def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
         epoch = boot.identity.boot_epoch
-        edge = LocalEdge(self._context, ipc_address(boot.sockets, epoch)(SUPERVISOR, name), True, epoch)
+        edge = LocalEdge(self._context, ipc_address(boot.socket_dir, epoch)(SUPERVISOR, name), True, epoch)
         try:
             process = self._spawn(name)
         except OSError as error:
             edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
-        child = Child(process, edge, ProcessView(name, process.pid, stuck_ms, monotonic_ms()))
+        child = Child(process, edge, ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()))
         # A broken pipe means that the child has already exited. `_monitor` determines the cause.
         with contextlib.suppress(BrokenPipeError):
             child.stdin.write(boot.to_line())
@@ -209,9 +209,11 @@ class Supervisor:
 
     def _monitor(self) -> str | None:
         """Monitor the processes. Returns the reason for a restart, or None on a shutdown request."""
-        previous = monotonic_ms()
+        previous_check_at = monotonic_ms()
         while True:
-            is_stop_requested = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.edges)
+            is_stop_requested = self._await_event(
+                self._config.progress_ms, self._stop_descriptors, self._etcd_process.edges
+            )
             now = monotonic_ms()
             for child in self._children:
                 self._receive(child, now)
@@ -219,23 +221,23 @@ class Supervisor:
             self._publish_status()
             if is_stop_requested:
                 return None
-            if now - previous > PAUSE_THRESHOLD_MS + self._config.progress_ms:
+            if now - previous_check_at > PAUSE_THRESHOLD_MS + self._config.progress_ms:
                 # The supervisor itself was paused, so missing progress reports do not show that a child is stuck.
-                for view in (*(child.view for child in self._children), *self._etcd.view):
+                for view in (*(child.view for child in self._children), *self._etcd_process.view):
                     view.progress_at = now
-            previous = now
-            if restart := self._etcd.monitor(now, self._start_child):
+            previous_check_at = now
+            if restart := self._etcd_process.monitor(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
-            self._view.etcd = self._etcd.view
+            self._view.etcd = self._etcd_process.view
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
             if exited_child is not None:
                 return self._explain_exit(exited_child)
             if self._full_disk.has_space_again(now):
-                return SPACE_AVAILABLE
+                return SPACE_AVAILABLE_REASON
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
-                self._culprit = (stuck_child.name, stuck_child.failure_cause())
+                self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())
                 return self._dump_stacks(stuck_child, now)
 
     def _explain_exit(self, exited_child: Child) -> str:
@@ -250,9 +252,9 @@ class Supervisor:
             root_cause = find_root_cause(self._children)
             remaining_ms = deadline - monotonic_ms()
             if root_cause is not None or remaining_ms <= 0:
-                culprit = root_cause or find_crashed(self._children) or exited_child
-                self._culprit = (culprit.name, culprit.failure_cause())
-                return f"{culprit.describe_exit()}"
+                failed_child = root_cause or find_crashed(self._children) or exited_child
+                self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())
+                return f"{failed_child.describe_exit()}"
             self._await_event(remaining_ms)
 
     def _await_event(
@@ -266,15 +268,17 @@ class Supervisor:
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
-        for source in (*stop_descriptors, *(edge.socket for edge in edges)):
-            poller.register(source, zmq.POLLIN)
+        for pollable in (*stop_descriptors, *(edge.socket for edge in edges)):
+            poller.register(pollable, zmq.POLLIN)
         # Do not call `describe_exit()`, which would reap a process whose exit the caller has not seen yet.
-        running = {child.stdin.fileno(): child for child in self._children if child.process.returncode is None}
-        for descriptor in running:
+        children_by_descriptor = {
+            child.stdin.fileno(): child for child in self._children if child.process.returncode is None
+        }
+        for descriptor in children_by_descriptor:
             poller.register(descriptor, zmq.POLLERR)
         events = dict(poller.poll(wait_ms))
-        for descriptor in running.keys() & events.keys():
-            running[descriptor].await_exit_code()
+        for descriptor in children_by_descriptor.keys() & events.keys():
+            children_by_descriptor[descriptor].await_exit_code()
         return any(descriptor in events for descriptor in stop_descriptors)
 
     def _receive(self, child: Child, now: int) -> None:
@@ -286,7 +290,7 @@ class Supervisor:
             elif isinstance(message, Ready):
                 child.view.ready = True
                 child.view.record_progress(now)
-                if all(other.view.ready for other in self._children):
+                if all(other_child.view.ready for other_child in self._children):
                     self._mark_ready(now)
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
@@ -298,7 +302,7 @@ class Supervisor:
         status = view.report(CONSENSUS) | view.report(KV)
         activities = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
         reasons = activities + missing_member_reasons(status) + fault_reasons(status)
-        self._systemd.notify_status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
+        self._systemd.notify_status("; ".join(reasons) or view.etcd_unready_reason or status.get("role", "starting"))
         # This end of the edge can send only after it has received a message.
         if view.report(KV) and self._sent_diagnostics != (diagnostics := view.diagnostics()):
             self._sent_diagnostics = diagnostics
@@ -310,12 +314,12 @@ class Supervisor:
         """Log the progress of long operations, such as loading a large state."""
         activities = self._view.long_operations()
         if not activities:
-            self._log_at = max(self._log_at, now + PROGRESS_LOG_DELAY_MS)
-        elif now >= self._log_at:
-            self._log_at = now + PROGRESS_LOG_INTERVAL_MS
+            self._next_progress_log_at = max(self._next_progress_log_at, now + PROGRESS_LOG_DELAY_MS)
+        elif now >= self._next_progress_log_at:
+            self._next_progress_log_at = now + PROGRESS_LOG_INTERVAL_MS
             text = "; ".join(f"{name} is {activity}" for name, activity in activities.items())
             log.info("%s", text)
-            if self._embedded and not self._printed_ready:
+            if self._embedded and not self._has_printed_ready:
                 _print_line(text)
 
     def _render_metrics(self) -> bytes:
@@ -332,16 +336,16 @@ class Supervisor:
 
     def _announce_ready(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
-        level = self._view.report(KV).get("feature_level", 1)
-        unready_reason = self._view.etcd_unready = self._etcd.unready_reason(level)
+        feature_level = self._view.report(KV).get("feature_level", 1)
+        unready_reason = self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
         if not self._ready_at:
             return
-        if not unready_reason and not self._notified_ready:
-            self._notified_ready = True
+        if not unready_reason and not self._has_notified_systemd_ready:
+            self._has_notified_systemd_ready = True
             self._systemd.notify_ready()
         # A script that waits for this line has no other way to learn that the port failed, and would wait forever.
-        if (not unready_reason or self._etcd.failure) and not self._printed_ready:
-            self._printed_ready = True
+        if (not unready_reason or self._etcd_process.failure) and not self._has_printed_ready:
+            self._has_printed_ready = True
             config = self._config
             _print_line(
                 f"ready endpoint={config.client_address} raft={config.raft_address} "
@@ -352,7 +356,7 @@ class Supervisor:
         log.warning("%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid)
         child.process.send_signal(signal.SIGUSR1)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            child.process.wait(STACK_DUMP_MS / 1000)
+            child.process.wait(STACK_DUMP_WAIT_MS / 1000)
         return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
 
     # ---------------------------------------------------------------- stop
@@ -370,9 +374,9 @@ class Supervisor:
                     child.name,
                     child.process.pid,
                 )
-        self._kill()
+        self._kill_children()
 
-    def _kill(self) -> None:
+    def _kill_children(self) -> None:
         for child in self._children:
             child.process.kill()
         for child in self._children:

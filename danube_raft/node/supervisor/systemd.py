@@ -25,13 +25,13 @@ class Systemd:
         self._has_watchdog = os.environ.pop("WATCHDOG_USEC", "").isdigit()
         os.environ.pop("WATCHDOG_PID", None)
         self._status = ""
-        self._ping_at = 0
-        self._must_retry_ready = False
+        self._next_watchdog_ping_at = 0
+        self._must_resend_ready = False
         """Whether READY=1 must be retried because systemd's queue was full. systemd would otherwise wait forever."""
 
     def notify_ready(self) -> None:
         """Report that the node is serving."""
-        self._must_retry_ready = not self._send("READY=1")
+        self._must_resend_ready = not self._send("READY=1")
 
     def notify_stopping(self) -> None:
         """Report that the node is shutting down."""
@@ -39,10 +39,10 @@ class Systemd:
 
     def ping_watchdog(self, now: int) -> None:
         """Send a watchdog keep-alive. Must be called at least once a second."""
-        if self._must_retry_ready:
+        if self._must_resend_ready:
             self.notify_ready()
-        if self._has_watchdog and now >= self._ping_at:
-            self._ping_at = now + 200
+        if self._has_watchdog and now >= self._next_watchdog_ping_at:
+            self._next_watchdog_ping_at = now + 200
             self._send("WATCHDOG=1")
 
     def notify_status(self, text: str) -> None:

@@ -52,7 +52,7 @@ class ProcessView:
         self.pid = pid
         self.watchdog_timeout_ms = max(stuck_ms, IMPORT_TIMEOUT_MS)
         """The watchdog kills the process after this long without progress."""
-        self._stuck_ms = stuck_ms
+        self._running_watchdog_timeout_ms = stuck_ms
         self.ready = False
         self.progress_at = now
         self.report: ProcessStatus = {}
@@ -64,7 +64,7 @@ class ProcessView:
         """Record a progress report. The first report shows that the process has imported its modules."""
         self.progress_at = now
         self.activity = activity
-        self.watchdog_timeout_ms = self._stuck_ms
+        self.watchdog_timeout_ms = self._running_watchdog_timeout_ms
 
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""
@@ -82,7 +82,7 @@ class NodeView:
         self.processes: tuple[ProcessView, ...] = ()
         self.etcd: tuple[ProcessView, ...] = ()
         """The etcd process, if it is running. It does not affect /health."""
-        self.etcd_unready = ""
+        self.etcd_unready_reason = ""
         """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.has_etcd_port = False
         self.restarts = 0
@@ -147,13 +147,13 @@ class NodeView:
             "restarts": self.restarts,
             "restart_reason": self.last_restart.reason,
             "restart_at_ms": self.last_restart.wall_ms,
-            "etcd_unready": self.etcd_unready,
+            "etcd_unready": self.etcd_unready_reason,
             **self._jobs_failed_at,
             **self.backup,
-            **self._certificates(),
+            **self._certificate_status(),
         }
 
-    def _certificates(self) -> CertificateStatus:
+    def _certificate_status(self) -> CertificateStatus:
         """The certificate keys of the etcd process's report that have a value."""
         status: CertificateStatus = {}
         for process in self.etcd:

@@ -27,7 +27,7 @@ JobSteps: TypeAlias = Generator[None, bytes, bytes]
 """A job on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
 data passed to `send_input`, and each later `yield` ends a step. The generator returns its result or raises
 DiskFailed."""
-Encode: TypeAlias = Callable[[Machine], Iterator[bytes]]
+SnapshotEncoder: TypeAlias = Callable[[Machine], Iterator[bytes]]
 
 
 class JobFailure(NamedTuple):
@@ -60,7 +60,7 @@ class BackgroundJob(Protocol):
         """Abort the job. It has ended only once `poll` returns an outcome: a child blocked on the disk dies late."""
 
 
-StartJob: TypeAlias = Callable[[bytes, Callable[[Encode], JobSteps]], BackgroundJob]
+StartJob: TypeAlias = Callable[[bytes, Callable[[SnapshotEncoder], JobSteps]], BackgroundJob]
 """Starts a job under a name of at most 15 bytes. The state may change as soon as the call returns."""
 
 
@@ -70,7 +70,7 @@ class JobRunner:
     def __init__(self, start_job: StartJob, max_ms: int) -> None:
         self.poll_at = NEVER
         self._start_job = start_job
-        self._max_ms = max_ms
+        self._timeout_ms = max_ms
         self._job: BackgroundJob | None = None
         self.started_at = 0
         self._abort_reason: JobFailure | None = None
@@ -88,7 +88,11 @@ class JobRunner:
         return 0 if self._job is None else self._job.pid
 
     def start(
-        self, name: bytes, job_function: Callable[[Encode], JobSteps], on_done: Callable[[Outcome, int], None], now: int
+        self,
+        name: bytes,
+        job_function: Callable[[SnapshotEncoder], JobSteps],
+        on_done: Callable[[Outcome, int], None],
+        now: int,
     ) -> None:
         """Start a job. When it ends, `on_done` is called with its outcome and the current time."""
         assert self._job is None, "one job at a time"
@@ -113,7 +117,7 @@ class JobRunner:
         if self._job is None or now < self.poll_at:
             return
         outcome, elapsed_ms = self._job.poll(), now - self.started_at
-        if outcome is None and self._abort_reason is None and elapsed_ms >= self._max_ms:
+        if outcome is None and self._abort_reason is None and elapsed_ms >= self._timeout_ms:
             self._abort_reason = JobFailure(f"timed out after {elapsed_ms} ms")
             self._job.kill()
             outcome = self._job.poll()
@@ -124,7 +128,7 @@ class JobRunner:
         self._on_done(self._abort_reason or outcome, now)
 
 
-SLICE_STEPS = 4
+STEPS_PER_SLICE = 4
 """Steps per event-loop iteration. A snapshot step encodes and writes up to 1 MiB, which takes about 5 ms."""
 SLICE_PAUSE_MS = 1
 """Time between two slices, for everything else that the thread does."""
@@ -141,8 +145,8 @@ class SlicedJob:
     def __init__(
         self,
         name: bytes,  # noqa: ARG002 -- for a process
-        job_function: Callable[[Encode], JobSteps],
-        encode: Encode = encode,
+        job_function: Callable[[SnapshotEncoder], JobSteps],
+        encode: SnapshotEncoder = encode,
         poll_interval_ms: int = SLICE_PAUSE_MS,
     ) -> None:
         self.poll_interval_ms = poll_interval_ms
@@ -157,7 +161,7 @@ class SlicedJob:
     def poll(self) -> Outcome | None:
         if self._outcome is None and self._input is not None:
             try:
-                for _ in range(SLICE_STEPS):
+                for _ in range(STEPS_PER_SLICE):
                     self._steps.send(self._input)
             except StopIteration as stop:
                 self._outcome = stop.value
@@ -170,9 +174,9 @@ class SlicedJob:
         self._outcome = self._outcome or ABANDONED
 
 
-POLL_MS = 100
+POLL_INTERVAL_MS = 100
 NICENESS = 10
-MESSAGE_MAX_BYTES = 2048
+PIPE_MESSAGE_MAX_BYTES = 2048
 """The maximum size of a message between parent and child. It fits in the pipe buffer, so writing never blocks."""
 
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGPIPE)
@@ -196,40 +200,40 @@ class ForkedJob:
       always exits through `os._exit`.
     """
 
-    poll_interval_ms = POLL_MS
+    poll_interval_ms = POLL_INTERVAL_MS
 
-    def __init__(self, name: bytes, job_function: Callable[[Encode], JobSteps]) -> None:
+    def __init__(self, name: bytes, job_function: Callable[[SnapshotEncoder], JobSteps]) -> None:
         self.pid = 0
         self._outcome: Outcome | None = None
-        self._to_child: int | None = None
-        self._from_child: int | None = None
+        self._to_child_fd: int | None = None
+        self._from_child_fd: int | None = None
         parent_pid = os.getpid()
         child_fds: list[int] = []
         # Block signals so that the child cannot run the node's signal handlers before it has reset them.
-        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        previous_signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            read_fd, self._to_child = os.pipe()
+            read_fd, self._to_child_fd = os.pipe()
             child_fds.append(read_fd)
-            self._from_child, write_fd = os.pipe()
+            self._from_child_fd, write_fd = os.pipe()
             child_fds.append(write_fd)
-            os.set_blocking(self._from_child, False)
+            os.set_blocking(self._from_child_fd, False)
             pid = os.fork()
             if pid == 0:
                 _child_main(name, job_function, parent_pid, read_fd, write_fd)
             self.pid = pid
         except OSError as error:
             self._outcome = JobFailure(f"cannot fork a child process: {error.strerror or error}")
-            self._close()
+            self._close_pipes()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_signal_mask)
             for fd in child_fds:
                 os.close(fd)
 
     def send_input(self, data: bytes) -> None:
         """See BackgroundJob. `poll` detects a child that has died."""
-        if self._to_child is not None:
+        if self._to_child_fd is not None:
             with suppress(BrokenPipeError):
-                os.write(self._to_child, data)
+                os.write(self._to_child_fd, data)
 
     def poll(self) -> Outcome | None:
         if self._outcome is not None:
@@ -237,11 +241,11 @@ class ForkedJob:
         pid, status = os.waitpid(self.pid, os.WNOHANG)
         if pid == 0:
             return None
-        assert self._from_child is not None, "a running job has a pipe from its child"
+        assert self._from_child_fd is not None, "a running job has a pipe from its child"
         data = b""
         with suppress(BlockingIOError):
-            data = os.read(self._from_child, MESSAGE_MAX_BYTES)
-        self._close()
+            data = os.read(self._from_child_fd, PIPE_MESSAGE_MAX_BYTES)
+        self._close_pipes()
         self.pid = 0
         exit_code = os.waitstatus_to_exitcode(status)
         reason = data.decode(errors="replace") or f"the child process exited with status {exit_code}"
@@ -252,15 +256,15 @@ class ForkedJob:
         if self.pid:
             os.kill(self.pid, signal.SIGKILL)
 
-    def _close(self) -> None:
-        for fd in (self._to_child, self._from_child):
+    def _close_pipes(self) -> None:
+        for fd in (self._to_child_fd, self._from_child_fd):
             if fd is not None:
                 os.close(fd)
-        self._to_child = self._from_child = None
+        self._to_child_fd = self._from_child_fd = None
 
 
 def _child_main(
-    name: bytes, job_function: Callable[[Encode], JobSteps], parent_pid: int, read_fd: int, write_fd: int
+    name: bytes, job_function: Callable[[SnapshotEncoder], JobSteps], parent_pid: int, read_fd: int, write_fd: int
 ) -> NoReturn:
     """The main function of the forked child."""
     exit_code = 1
@@ -273,15 +277,15 @@ def _child_main(
             error = sys.exception()
             if error is not None:
                 reason = error.message if isinstance(error, DiskFailed) else repr(error)
-                os.write(write_fd, reason.encode(errors="replace")[:MESSAGE_MAX_BYTES])
+                os.write(write_fd, reason.encode(errors="replace")[:PIPE_MESSAGE_MAX_BYTES])
     finally:
         os._exit(exit_code)
 
 
-def _run_steps(job_function: Callable[[Encode], JobSteps], parent_pid: int, read_fd: int) -> bytes:
+def _run_steps(job_function: Callable[[SnapshotEncoder], JobSteps], parent_pid: int, read_fd: int) -> bytes:
     steps = job_function(encode)
     next(steps)
-    data = os.read(read_fd, MESSAGE_MAX_BYTES)
+    data = os.read(read_fd, PIPE_MESSAGE_MAX_BYTES)
     try:
         # An empty read means that the parent has died.
         while data and os.getppid() == parent_pid:
@@ -301,12 +305,12 @@ def _prepare_child(name: bytes, parent_pid: int, pipes: tuple[int, int]) -> None
         signal.signal(signum, signal.SIG_DFL)
     for signum in _IGNORED_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
-    _close_all_but(pipes)
+    _close_other_descriptors(pipes)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.nice(NICENESS)
 
 
-def _close_all_but(pipes: tuple[int, int]) -> None:
+def _close_other_descriptors(pipes: tuple[int, int]) -> None:
     assert min(pipes) > 2, "the standard streams must be open"
     for path in list(Path("/proc/self/fd").iterdir()):
         if int(path.name) not in pipes:

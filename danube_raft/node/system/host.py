@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from danube_raft.wire.status import HostDiagnostics
 
-CGROUPS = Path("/sys/fs/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
 class Host(NamedTuple):
@@ -42,40 +42,42 @@ def available_memory(cgroup: Path) -> int | None:
 
     `cgroup` is the directory of the process's own cgroup.
     """
-    available = _read_counters(Path("/proc/meminfo")).get("MemAvailable")
-    headrooms = [] if available is None else [1_024 * available]
+    available_kib = _read_counters(Path("/proc/meminfo")).get("MemAvailable")
+    free_bytes_per_limit = [] if available_kib is None else [1_024 * available_kib]
     for directory in (cgroup, *cgroup.parents):
         # Without a limit, the file is missing or says "max".
         with suppress(OSError, ValueError):
-            limit, used = (int((directory / name).read_text()) for name in ("memory.max", "memory.current"))
+            limit_bytes, used_bytes = (int((directory / name).read_text()) for name in ("memory.max", "memory.current"))
             # The kernel reclaims the page cache under memory pressure.
-            stat = _read_counters(directory / "memory.stat")
-            headrooms.append(limit - used + stat.get("inactive_file", 0) + stat.get("active_file", 0))
-    return min(headrooms, default=None)
+            memory_stat = _read_counters(directory / "memory.stat")
+            free_bytes_per_limit.append(
+                limit_bytes - used_bytes + memory_stat.get("inactive_file", 0) + memory_stat.get("active_file", 0)
+            )
+    return min(free_bytes_per_limit, default=None)
 
 
 def _current_cgroup() -> Path:
     with suppress(OSError):
         for line in Path("/proc/self/cgroup").read_text(errors="replace").splitlines():
             if line.startswith("0::/"):
-                return CGROUPS / line.removeprefix("0::/")
-    return CGROUPS
+                return CGROUP_ROOT / line.removeprefix("0::/")
+    return CGROUP_ROOT
 
 
 def read_facts() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    descriptor_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
-        descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
+        descriptor_count = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
     except OSError:
         # Listing the directory needs a descriptor, and none is left.
-        descriptors = limit
+        descriptor_count = descriptor_limit
     return {
         "wall_ms": time.time_ns() // 1_000_000,
         "memory_bytes": 1_024 * _read_counters(Path("/proc/self/status")).get("VmRSS", 0),
         "memory_left_bytes": available_memory(_current_cgroup()),
-        "descriptors": descriptors,
-        "descriptors_max": limit,
+        "descriptors": descriptor_count,
+        "descriptors_max": descriptor_limit,
     }
 
 

@@ -32,9 +32,9 @@ class JsonFormatter(logging.Formatter):
         self._node_id = node_id
 
     def format(self, record: logging.LogRecord) -> str:
-        seconds = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
+        timestamp = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
         fields: dict[str, Any] = {
-            "time": f"{seconds}.{int(record.msecs):03d}Z",
+            "time": f"{timestamp}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "process": self._process,
             "node_id": self._node_id,
@@ -62,17 +62,17 @@ def configure(config: Config, process: str, node_id: int = 0) -> None:
     as_json = config.log_format == "json"
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(process, node_id) if as_json else _text_formatter(process))
-    root = logging.getLogger("danube_raft")
-    root.handlers[:] = [handler]
-    root.propagate = False
-    root.setLevel(config.log_level.upper())
+    root_logger = logging.getLogger("danube_raft")
+    root_logger.handlers[:] = [handler]
+    root_logger.propagate = False
+    root_logger.setLevel(config.log_level.upper())
     if as_json:
         sys.excepthook = _log_uncaught
 
 
-LINES_MAX = 5
-"""Lines that a `LogRateLimiter` allows per `WINDOW_MS`."""
-WINDOW_MS = 1_000
+LINES_PER_WINDOW_MAX = 5
+"""Lines that a `LogRateLimiter` allows per `RATE_LIMIT_WINDOW_MS`."""
+RATE_LIMIT_WINDOW_MS = 1_000
 
 
 class LogRateLimiter:
@@ -91,7 +91,7 @@ class LogRateLimiter:
     def should_log(self, now: int) -> bool:
         """Whether to log one more line now."""
         self.tick(now)
-        if self._logged_count < LINES_MAX:
+        if self._logged_count < LINES_PER_WINDOW_MAX:
             self._logged_count += 1
             return True
         self._suppressed_count += 1
@@ -112,6 +112,6 @@ class LogRateLimiter:
         if self._suppressed_count:
             fields = {"left_out": self._suppressed_count}
             self._logger.warning(self._summary_format, self._suppressed_count, extra={"fields": fields})
-        self._window_end = now + WINDOW_MS
+        self._window_end = now + RATE_LIMIT_WINDOW_MS
         self._logged_count = self._suppressed_count = 0
         self.due_at = NEVER

@@ -19,7 +19,7 @@ import threading
 
 SIGHUP_EXIT_CODE = 128 + 1
 """The exit code after SIGHUP, as a shell reports it."""
-APPLICATION_CHECK_MS = 500
+PARENT_CHECK_INTERVAL_MS = 500
 """How often a node checks that the embedding application is still alive."""
 
 log = logging.getLogger("danube_raft.supervisor")
@@ -49,24 +49,24 @@ class StopRequest:
         threading.Thread(target=self._wait, name="danube-raft-stop", daemon=True).start()
 
     def _wait(self) -> None:
-        log.info("stopping: %s", self._wait_for_reason())
+        log.info("stopping: %s", self._wait_for_stop_reason())
         self._stop_writer.close()
 
-    def _wait_for_reason(self) -> str:
+    def _wait_for_stop_reason(self) -> str:
         """Wait for a stop request and return its description."""
         poller = select.poll()
         poller.register(self._signal_reader, select.POLLIN)
         if self._application_pipe is not None:
             poller.register(self._application_pipe, select.POLLIN)
-        timeout_ms = None if self._application_pipe is None else APPLICATION_CHECK_MS
+        timeout_ms = None if self._application_pipe is None else PARENT_CHECK_INTERVAL_MS
         while True:
-            ready = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
-            if self._signal_reader.fileno() in ready:
+            ready_descriptors = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
+            if self._signal_reader.fileno() in ready_descriptors:
                 stop_signal = signal.Signals(self._signal_reader.recv(1)[0])
                 self.exit_code = SIGHUP_EXIT_CODE if stop_signal is signal.SIGHUP else 0
                 return f"received {stop_signal.name}"
             # A child that the application forked may hold the pipe open after the application has died.
-            if ready or os.getppid() != self._application_pid:
+            if ready_descriptors or os.getppid() != self._application_pid:
                 return "the application that started the node has stopped it or exited"
 
 

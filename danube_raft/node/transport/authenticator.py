@@ -32,9 +32,9 @@ from danube_raft.errors import Fatal
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import JOINING_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
-HANDSHAKE_MS = 3_000
+HANDSHAKE_TIMEOUT_MS = 3_000
 """A connection that has not completed the handshake within this time is closed."""
-LIBZMQ_MIN = (4, 3, 5)
+LIBZMQ_MIN_VERSION = (4, 3, 5)
 LOG_INTERVAL_MS = 10_000
 
 SUCCESS = b"200"
@@ -51,36 +51,38 @@ log = logging.getLogger("danube_raft.authenticator")
 
 def check_libzmq() -> None:
     """Raise Fatal if this libzmq cannot reject unknown keys."""
-    if zmq.zmq_version_info() < LIBZMQ_MIN or not zmq.has("curve"):
+    if zmq.zmq_version_info() < LIBZMQ_MIN_VERSION or not zmq.has("curve"):
         raise Fatal(
             f"libzmq {zmq.zmq_version()} is too old or lacks CURVE: install pyzmq from its wheel, "
             "which bundles a newer libzmq"
         )
 
 
-def require_authentication(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
-    """Route each connection to `port` through the authenticator. `label` selects the port's server key."""
-    port.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
-    port.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+def require_authentication(port_socket: zmq.Socket[bytes], keys: NodeKeys | None, key_label: str) -> None:
+    """Route each connection to `port_socket` through the authenticator. `key_label` selects the port's server key."""
+    port_socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
+    port_socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
     if keys is not None:
         # Fail closed: reject all connections if there is no authenticator.
-        port.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
-        port.curve_server = True
-        port.curve_secretkey = derive_secret(keys.cluster[0].secret, label)
+        port_socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+        port_socket.curve_server = True
+        port_socket.curve_secretkey = derive_secret(keys.cluster[0].secret, key_label)
 
 
-def set_credentials(socket: zmq.Socket[bytes], cluster_key: ClusterKey, label: str, secret_key: bytes | None) -> None:
-    """Make the next connections of `socket` expect the cluster's server key `label` and authenticate with `secret_key`.
+def set_credentials(
+    socket: zmq.Socket[bytes], cluster_key: ClusterKey, key_label: str, secret_key: bytes | None
+) -> None:
+    """Make the next connections of `socket` expect the server key `key_label` and authenticate with `secret_key`.
 
     If the secret key `secret_key` is None, they show only possession of the cluster key.
     """
     secret_key = secret_key or derive_secret(cluster_key.secret, JOINING_LABEL)
     socket.curve_secretkey, socket.curve_publickey = secret_key, public_key(secret_key).encode()
-    socket.curve_serverkey = public_key(derive_secret(cluster_key.secret, label)).encode()
+    socket.curve_serverkey = public_key(derive_secret(cluster_key.secret, key_label)).encode()
 
 
 def connect(
-    socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, secret_key: bytes | None
+    socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, key_label: str, secret_key: bytes | None
 ) -> list[str]:
     """Connect to a node's port at an IP address; see `set_credentials`. Returns the endpoints for `disconnect`.
 
@@ -93,7 +95,7 @@ def connect(
     endpoints = [f"tcp://{host}:{'0' * key_index}{port}" for key_index in range(len(keys.cluster) if keys else 1)]
     for key_index, endpoint in enumerate(endpoints):
         if keys is not None:
-            set_credentials(socket, keys.cluster[key_index], label, secret_key)
+            set_credentials(socket, keys.cluster[key_index], key_label, secret_key)
         socket.connect(endpoint)
     return endpoints
 
@@ -152,9 +154,9 @@ class Authenticator:
         self._counters = counters
         self._is_known_key = is_known_key
         self._rejection_status = rejection_status
-        self._limit = limit
+        self._connection_limit = limit
         self._is_trusted_key = is_trusted_key
-        self._unlogged_rejections = self._log_at = 0
+        self._unlogged_rejections = self._next_log_at = 0
 
     def receive(self) -> Sequence[Any] | None:
         """Serve one ZAP request."""
@@ -176,7 +178,11 @@ class Authenticator:
             hint = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
             self._record_rejection(address, f"its public key is unknown to this node{hint}", now)
             return self._rejection_status
-        if self._limit is None or self._is_trusted_key(public_key) or self._limit.try_reserve(now):
+        if (
+            self._connection_limit is None
+            or self._is_trusted_key(public_key)
+            or self._connection_limit.try_reserve(now)
+        ):
             return SUCCESS
         self._record_rejection(address, "the limit connections_max has been reached", now)
         return TEMPORARY_ERROR
@@ -185,9 +191,9 @@ class Authenticator:
         """Count a rejection, and log a summary at most once per `LOG_INTERVAL_MS`."""
         self._counters["connections_refused"] += 1
         self._unlogged_rejections += 1
-        if now >= self._log_at:
+        if now >= self._next_log_at:
             log.info("rejected %d connections, most recently from %s: %s", self._unlogged_rejections, address, reason)
-            self._unlogged_rejections, self._log_at = 0, now + LOG_INTERVAL_MS
+            self._unlogged_rejections, self._next_log_at = 0, now + LOG_INTERVAL_MS
 
     def send(self, messages: list[Any]) -> list[Any]:
         """Never called: `receive` sends the ZAP replies."""

@@ -18,10 +18,10 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-CONTENTION_THRESHOLD: Final = 0.3
+CPU_CONTENTION_THRESHOLD: Final = 0.3
 """Below this contention, batches do not wait."""
 WAIT_PER_CLIENT_S: Final = 0.004
-"""The wait per additional client, which is multiplied by the contention in excess of `CONTENTION_THRESHOLD`."""
+"""The wait per additional client, which is multiplied by the contention in excess of `CPU_CONTENTION_THRESHOLD`."""
 AWAITED_CLIENT_SHARE: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
 MEASURE_INTERVAL_S: Final = 0.1
@@ -38,12 +38,12 @@ class BatchWindow:
         """The number of requests at which the next batch is sent immediately."""
         self.closes_at = 0.0
         """The deadline for sending the next batch."""
-        self._max_s = max_s
+        self._max_wait_s = max_s
         self._cpu_times = cpu_times
         self._client_count = 0
-        self._contention = 0.0
+        self._cpu_contention = 0.0
         self._last_cpu_times = cpu_times()
-        self._measure_at = 0.0
+        self._next_measurement_at = 0.0
 
     def record_in_flight(self, in_flight: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
@@ -55,18 +55,18 @@ class BatchWindow:
         wait_s = 0.0
         if client_count > 1:
             wait_s = min(
-                self._max_s,
-                WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_contention(now) - CONTENTION_THRESHOLD),
+                self._max_wait_s,
+                WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD),
             )
         self.target_size = math.ceil(AWAITED_CLIENT_SHARE * client_count) if wait_s > 0 else 0
         self.closes_at = now + wait_s
 
-    def _measure_contention(self, now: float) -> float:
+    def _measure_cpu_contention(self, now: float) -> float:
         """Return the contention: the fraction of this thread's runnable time that it spent waiting for a CPU."""
-        if now >= self._measure_at:
-            self._measure_at = now + MEASURE_INTERVAL_S
+        if now >= self._next_measurement_at:
+            self._next_measurement_at = now + MEASURE_INTERVAL_S
             last_run_ns, last_wait_ns = self._last_cpu_times
             total_run_ns, total_wait_ns = self._last_cpu_times = self._cpu_times()
             run_ns, wait_ns = total_run_ns - last_run_ns, total_wait_ns - last_wait_ns
-            self._contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
-        return self._contention
+            self._cpu_contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
+        return self._cpu_contention

@@ -25,13 +25,13 @@ from danube_raft.node.handler import (
     pack_caller,
 )
 from danube_raft.node.transport.authenticator import connect, require_authentication
-from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD, attach, open_context
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
-_MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
-_SOURCE_FD = int(zmq.SRCFD)
+_SEND_MORE_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
+_SOURCE_FD_OPTION = int(zmq.SRCFD)
 CLIENT_FRAMES_MAX = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
 RECEIVE_QUEUE_MAX = 16
@@ -58,11 +58,11 @@ ReceivedFrames = tuple[list[bytes], str, zmq.Frame]
 """The result of `read_frames`. It is a plain tuple, because one is built for every message."""
 
 
-def read_frames(socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False) -> ReceivedFrames | None:
+def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_keys: bool = False) -> ReceivedFrames | None:
     """Receive the next message, or return None if none is pending.
 
-    Returns its frames (an empty list if there are more than `limit`), the connection's public key if `has_keys` is set,
-    and the last frame, which carries further connection metadata.
+    Returns its frames (an empty list if there are more than `max_frames`), the connection's public key if `has_keys` is
+    set, and the last frame, which carries further connection metadata.
     """
     try:
         # Use `Frame.more`, because querying the socket for RCVMORE would take longer than receiving.
@@ -73,9 +73,9 @@ def read_frames(socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False
     frames = [frame.bytes]
     while frame.more:
         frame = socket.recv(zmq.NOBLOCK, copy=False)
-        if len(frames) <= limit:
+        if len(frames) <= max_frames:
             frames.append(frame.bytes)
-    return (frames if len(frames) <= limit else []), public_key, frame
+    return (frames if len(frames) <= max_frames else []), public_key, frame
 
 
 def local_address(address: str) -> str:
@@ -152,7 +152,7 @@ class ClientPort:
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         require_authentication(self.socket, keys, CLIENT_PORT_LABEL)
-        self.socket.affinity = DEFAULT_IO_THREAD
+        self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = LINGER_MS
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_max_bytes)
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -166,21 +166,21 @@ class ClientPort:
         self._address = config.client_listen
         self._etcd_ipc_address = etcd_ipc_address
         self._counters = counters
-        self._has_keys = keys is not None
-        self._drained_at = 0
+        self._has_cluster_key = keys is not None
+        self._queue_drained_at = 0
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
-        received = read_frames(self.socket, CLIENT_FRAMES_MAX, has_keys=self._has_keys)
-        if received is None:
-            self._drained_at = monotonic_ms()
+        received_frames = read_frames(self.socket, CLIENT_FRAMES_MAX, has_keys=self._has_cluster_key)
+        if received_frames is None:
+            self._queue_drained_at = monotonic_ms()
             return None
-        frames, public_key, last_frame = received
+        frames, public_key, last_frame = received_frames
         if len(frames) < 2 or (len(frames) > 2 and frames[-2]):
             self._counters["client_frames_refused"] += 1
             return ()
         body = frames.pop()
-        return (FromClient(tuple(frames), body, public_key, last_frame.get(_SOURCE_FD)),)
+        return (FromClient(tuple(frames), body, public_key, last_frame.get(_SOURCE_FD_OPTION)),)
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
@@ -190,14 +190,14 @@ class ClientPort:
         send_failures: dict[bytes, ClientDisconnected | ClientQueueFull] = {}
         for message in messages:
             if isinstance(message, OpenPort):
-                self._open()
+                self._start_listening()
                 continue
             envelope, body = message
             identity = envelope[0]
             if identity not in send_failures:
                 try:
                     for frame in envelope:
-                        self.socket.send(frame, _MORE_FOLLOWS)
+                        self.socket.send(frame, _SEND_MORE_FLAGS)
                     self.socket.send(body, zmq.NOBLOCK)
                     continue
                 except zmq.Again:
@@ -209,15 +209,15 @@ class ClientPort:
             self._counters["client_replies_dropped"] += 1
         return list(send_failures.values())
 
-    def _open(self) -> None:
+    def _start_listening(self) -> None:
         if self._etcd_ipc_address:
-            attach(self.socket, self._etcd_ipc_address, bind=True)
+            bind_or_connect(self.socket, self._etcd_ipc_address, bind=True)
         # Bind this address last, because `rebind` rebinds the last endpoint.
         listen(self.socket, self._address)
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
-        if min(pause_ms, monotonic_ms() - self._drained_at) > REBIND_AFTER_PAUSE_MS:
+        if min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_AFTER_PAUSE_MS:
             rebind(self.socket)
 
     def close(self) -> None:
@@ -228,7 +228,7 @@ class ConnectionCounter:
     """Tracks the number of connections to a port in `counters`. As a loop endpoint, it yields no handler messages."""
 
     NAME = CLIENT_CONNECTIONS
-    _EVENT = struct.Struct("=Hi")
+    _MONITOR_EVENT_FORMAT = struct.Struct("=Hi")
     """The event, and the descriptor of the connection."""
 
     def __init__(self, context: zmq.Context[Any], port: zmq.Socket[bytes], counters: Counter[str]) -> None:
@@ -243,7 +243,7 @@ class ConnectionCounter:
 
     def receive(self) -> Sequence[Any] | None:
         try:
-            event, descriptor = self._EVENT.unpack(self.socket.recv_multipart(zmq.NOBLOCK)[0])
+            event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(self.socket.recv_multipart(zmq.NOBLOCK)[0])
         except zmq.Again:
             return None
         if event == zmq.EVENT_ACCEPTED:

@@ -19,9 +19,9 @@ from danube_raft.errors import Fatal
 from danube_raft.storage.files import disk_error
 from danube_raft.wire import local
 
-LINK_THREADS = 6
+PEER_IO_THREAD_COUNT = 6
 """I/O threads for the links to other nodes. A cluster has at most seven nodes."""
-DEFAULT_IO_THREAD = 1
+DEFAULT_IO_THREAD_MASK = 1
 """Bit mask of the I/O thread for all other sockets."""
 LOCAL_LINGER_MS = 500
 """How long a process waits to send its last message to the supervisor, which may be an error report."""
@@ -32,7 +32,7 @@ _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
 
-def open_context(io_threads: int = 1 + LINK_THREADS) -> zmq.Context[Any]:
+def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]:
     """Create a ZeroMQ context. All contexts of a node are created here.
 
     libzmq derives a ROUTER's routing IDs from libc's `rand`, which it never seeds. Without the seed set here, the IDs
@@ -47,12 +47,12 @@ def close_context(context: zmq.Context[Any]) -> None:
 
     Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung.
     """
-    closer = threading.Thread(target=context.destroy, daemon=True)
-    closer.start()
-    closer.join(CLOSE_TIMEOUT_S)
+    closing_thread = threading.Thread(target=context.destroy, daemon=True)
+    closing_thread.start()
+    closing_thread.join(CLOSE_TIMEOUT_S)
 
 
-def attach(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
+def bind_or_connect(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
     """Bind or connect to an address within this node. If that fails, close the socket and raise Fatal."""
     try:
         if bind:
@@ -83,12 +83,12 @@ class LocalEdge:
         linger_ms: int = LOCAL_LINGER_MS,
     ) -> None:
         self.socket = context.socket(zmq.PAIR)
-        self.socket.affinity = DEFAULT_IO_THREAD
+        self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.set_hwm(0)
         self.socket.linger = linger_ms
         self.socket.reconnect_ivl = LOCAL_RECONNECT_MS
         self._boot_epoch = boot_epoch
-        attach(self.socket, address, bind)
+        bind_or_connect(self.socket, address, bind)
 
     def receive(self) -> list[local.Message] | None:
         """Receive the messages of one frame. A frame from another boot epoch yields an empty list."""
@@ -124,7 +124,9 @@ EdgeAddress = Callable[[str, str], str]
 
 def ipc_address(directory: str, boot_epoch: int) -> EdgeAddress:
     """Addresses of socket files in this directory (`socket_dir.py`)."""
-    return lambda binder, connector: f"ipc://{directory}/{binder}-{connector}.{boot_epoch}"
+    return lambda binding_process, connecting_process: (
+        f"ipc://{directory}/{binding_process}-{connecting_process}.{boot_epoch}"
+    )
 
 
 def etcd_address(directory: str) -> str:
@@ -134,4 +136,4 @@ def etcd_address(directory: str) -> str:
 
 def inproc_address(name: str) -> EdgeAddress:
     """Addresses within one context; `name` distinguishes the nodes in it."""
-    return lambda binder, connector: f"inproc://{name}/{binder}-{connector}"
+    return lambda binding_process, connecting_process: f"inproc://{name}/{binding_process}-{connecting_process}"

@@ -31,15 +31,15 @@ from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import SUPERVISOR, Handler
 from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
 
-POLL_MAX_MS = 60_000
+POLL_TIMEOUT_MAX_MS = 60_000
 PAUSE_THRESHOLD_MS = 1_000
 """If an iteration starts more than this late, the process is considered to have been paused."""
 BACKLOG_WAIT_MS = 10
 """After a pause, ZeroMQ's threads deliver what has queued up within this time."""
-BACKLOG_MAX_MS = 50
+BACKLOG_DRAIN_MAX_MS = 50
 """Maximum time to receive after a pause. A leader's timers must not wait longer: it has heartbeats to send."""
 # CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class Endpoint(Protocol):
@@ -73,9 +73,9 @@ class Port(Protocol):
         """This process was paused for `pause_ms`, and the loop has read nothing since."""
 
 
-def drain(endpoint: Endpoint, limit: int = 1_000) -> Iterator[Any]:
-    """Yield the pending messages from at most `limit` frames."""
-    for _ in range(limit):
+def drain(endpoint: Endpoint, max_frames: int = 1_000) -> Iterator[Any]:
+    """Yield the pending messages from at most `max_frames` frames."""
+    for _ in range(max_frames):
         messages = endpoint.receive()
         if messages is None:
             return
@@ -87,7 +87,7 @@ def monotonic_ms() -> int:
 
     It keeps running while the machine is suspended, so that the last heartbeat correctly appears old after a resume.
     """
-    return time.clock_gettime_ns(_CLOCK) // 1_000_000
+    return time.clock_gettime_ns(_CLOCK_ID) // 1_000_000
 
 
 class Loop:
@@ -107,10 +107,10 @@ class Loop:
         self._endpoints = endpoints
         self._stop_fds = tuple(stop_fds)
         self._clock = clock
-        self._drain_limit = config.drain_max_messages
-        self._drain_ms = config.drain_max_ms
-        self._progress_ms = config.progress_ms
-        self._progress_at = 0 if is_supervised else NEVER
+        self._drain_max_frames = config.drain_max_messages
+        self._drain_max_ms = config.drain_max_ms
+        self._progress_interval_ms = config.progress_ms
+        self._next_progress_report_at = 0 if is_supervised else NEVER
         self._stopping = False
         self._can_exit = False
         self._has_send_failures = False
@@ -120,7 +120,7 @@ class Loop:
         self._descriptors: dict[str, int] = {}
         self._muted_edge = ""
         """The edge that does not wake this process now."""
-        self._dirty_edges = set(self._sockets)
+        self._edges_to_recheck = set(self._sockets)
         """Edges whose sockets may have been used since they were last seen empty."""
         self.iterations = 0
 
@@ -141,33 +141,33 @@ class Loop:
         self._handler.start(now)
         self._finish_iteration(now)
         while not self._can_exit and not self._handler.done:
-            wake_at, poll_started_at = min(self._handler.next_timer(), self._progress_at), self._clock()
+            wake_at, poll_started_at = min(self._handler.next_timer(), self._next_progress_report_at), self._clock()
             if poll_started_at - now > PAUSE_THRESHOLD_MS:
                 # The handler ran a long operation, during which it may have used sockets.
-                self._dirty_edges.update(self._sockets)
-                self._resume(poll_started_at - now)
-            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), POLL_MAX_MS)
-            ready_edges = self._wait(poller, timeout_ms)
-            previous, now = now, self._clock()
-            was_paused = now - previous > timeout_ms + PAUSE_THRESHOLD_MS
-            self._resume(now - poll_started_at - timeout_ms)
+                self._edges_to_recheck.update(self._sockets)
+                self._resume_if_paused(poll_started_at - now)
+            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), POLL_TIMEOUT_MAX_MS)
+            ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
+            previous_now, now = now, self._clock()
+            was_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
+            self._resume_if_paused(now - poll_started_at - timeout_ms)
             if self._drain(ready_edges, now) or was_paused:
                 # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
                 # TTL expire too early.
-                previous, now = now, self._clock()
-                if was_paused or now - previous > PAUSE_THRESHOLD_MS:
+                previous_now, now = now, self._clock()
+                if was_paused or now - previous_now > PAUSE_THRESHOLD_MS:
                     self._drain_backlog(poller)
                     now = self._clock()
             self._finish_iteration(now)
 
-    def _resume(self, pause_ms: int) -> None:
+    def _resume_if_paused(self, pause_ms: int) -> None:
         if pause_ms > PAUSE_THRESHOLD_MS:
             self._handler.resume(pause_ms, self._clock())
             for endpoint in self._endpoints.values():
                 if isinstance(endpoint, Port):
                     endpoint.resume(pause_ms)
 
-    def _wait(self, poller: select.epoll, timeout_ms: int) -> list[str]:
+    def _wait_for_ready_edges(self, poller: select.epoll, timeout_ms: int) -> list[str]:
         """Wait until messages arrive, and return the edges that have some.
 
         A ZeroMQ descriptor is edge-triggered, and any use of the socket may consume the notification. This therefore
@@ -176,10 +176,10 @@ class Loop:
         """
         muted_edge = self._handler.muted_edge
         if muted_edge != self._muted_edge:
-            self._mute(poller, muted_edge)
-        self._dirty_edges.discard(muted_edge)
-        ready_edges = [edge for edge in self._dirty_edges if zmq.zmq_poll(self._sockets[edge], 0)]
-        self._dirty_edges.clear()
+            self._mute_edge(poller, muted_edge)
+        self._edges_to_recheck.discard(muted_edge)
+        ready_edges = [edge for edge in self._edges_to_recheck if zmq.zmq_poll(self._sockets[edge], 0)]
+        self._edges_to_recheck.clear()
         for descriptor, _ in poller.poll(0 if ready_edges else timeout_ms / 1000):
             edge = self._edge_by_descriptor.get(descriptor)
             if edge is None:
@@ -192,19 +192,19 @@ class Loop:
             ready_edges.append(muted_edge)
         return [edge for edge in self._sockets if edge in ready_edges] if len(ready_edges) > 1 else ready_edges
 
-    def _mute(self, poller: select.epoll, muted_edge: str) -> None:
+    def _mute_edge(self, poller: select.epoll, muted_edge: str) -> None:
         """Let all edges but this one wake the process."""
         if self._muted_edge:
             poller.modify(self._descriptors[self._muted_edge], select.EPOLLIN)
-            self._dirty_edges.add(self._muted_edge)
+            self._edges_to_recheck.add(self._muted_edge)
         if muted_edge:
             poller.modify(self._descriptors[muted_edge], 0)
         self._muted_edge = muted_edge
 
     def _drain_backlog(self, poller: select.epoll) -> None:
-        """After a pause, receive until no more messages arrive or `BACKLOG_MAX_MS` has elapsed."""
-        deadline = self._clock() + BACKLOG_MAX_MS
-        while not self._stopping and (ready_edges := self._wait(poller, BACKLOG_WAIT_MS)):
+        """After a pause, receive until no more messages arrive or `BACKLOG_DRAIN_MAX_MS` has elapsed."""
+        deadline = self._clock() + BACKLOG_DRAIN_MAX_MS
+        while not self._stopping and (ready_edges := self._wait_for_ready_edges(poller, BACKLOG_WAIT_MS)):
             now = self._clock()
             self._drain(ready_edges, now)
             if now >= deadline:
@@ -219,14 +219,14 @@ class Loop:
         for edge in edges:
             endpoint = self._endpoints[edge]
             receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
-            for frame_count in range(self._drain_limit):
+            for frame_count in range(self._drain_max_frames):
                 # Receiving from an empty socket raises an exception, which costs three times as much as this check. So
                 # check after the first frame, in case it was the only one. Under load many frames are pending, and
                 # further checks would be wasted.
                 if frame_count == 1 and not zmq.zmq_poll(self._sockets[edge], 0):
                     break
-                if frame_count and self._clock() - now > self._drain_ms:
-                    self._dirty_edges.add(edge)
+                if frame_count and self._clock() - now > self._drain_max_ms:
+                    self._edges_to_recheck.add(edge)
                     break
                 messages = endpoint.receive()
                 if messages is None:
@@ -235,7 +235,7 @@ class Loop:
                 for message in messages:
                     receive(edge, message, now)
             else:
-                self._dirty_edges.add(edge)
+                self._edges_to_recheck.add(edge)
         return received_more
 
     def _receive_from_supervisor(self, edge: str, message: Any, now: int) -> None:
@@ -252,9 +252,9 @@ class Loop:
             self._handler.outbox.append((SUPERVISOR, self._ready_message))
             self._ready_message = None
             # The supervisor needs the current feature level to decide whether the etcd port must listen too.
-            self._progress_at = now
-        if now >= self._progress_at:
-            self._progress_at = now + self._progress_ms
+            self._next_progress_report_at = now
+        if now >= self._next_progress_report_at:
+            self._next_progress_report_at = now + self._progress_interval_ms
             self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
             self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
         self._has_send_failures = False
@@ -263,12 +263,12 @@ class Loop:
 
     def _flush(self, now: int) -> None:
         handler = self._handler
-        by_edge: dict[str, list[Any]] = {}
+        messages_by_edge: dict[str, list[Any]] = {}
         for edge, message in handler.outbox:
-            by_edge.setdefault(edge, []).append(message)
+            messages_by_edge.setdefault(edge, []).append(message)
         handler.outbox.clear()
-        for edge, messages in by_edge.items():
-            self._dirty_edges.add(edge)
+        for edge, messages in messages_by_edge.items():
+            self._edges_to_recheck.add(edge)
             for send_failure in self._endpoints[edge].send(messages):
                 handler.receive(edge, send_failure, now)
                 # The handler reacts to the failure in the next iteration, which starts immediately.

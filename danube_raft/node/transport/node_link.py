@@ -42,14 +42,14 @@ from danube_raft.wire.watch_operations import WatchCreditOp
 
 ReplyCallback = Callable[[WireReply], None]
 
-_MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
-_CALLBACK: Final = 0
+_SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+_CALLBACK_FIELD: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
-_HEAD_BYTES: Final = 2
+_REPLY_HEADER_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
-_ID_BYTES: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+_UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
-PENDING_MAX = 100_000
+PENDING_REQUESTS_MAX = 100_000
 """Requests without a response, whether they were sent or not."""
 QUEUE_MAX_BYTES = 128 << 20
 """Requests that were not sent yet."""
@@ -57,7 +57,7 @@ REQUEST_OVERHEAD_BYTES = 200
 """The overhead that each request counts against `QUEUE_MAX_BYTES` in addition to its packed size."""
 SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
-SWEEP_INTERVAL_S = 1.0
+TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
 KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
@@ -83,19 +83,19 @@ def _deliver(callback: ReplyCallback, reply: WireReply) -> None:
 def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
     """Split packed requests into frames that every node accepts."""
     frame: list[bytes] = []
-    size = 0
+    frame_bytes = 0
     for request in requests:
-        if frame and (len(frame) == FRAME_REQUESTS or size + len(request) > FRAME_BYTES):
+        if frame and (len(frame) == FRAME_REQUESTS or frame_bytes + len(request) > FRAME_BYTES):
             yield frame
-            frame, size = [], 0
+            frame, frame_bytes = [], 0
         frame.append(request)
-        size += len(request)
+        frame_bytes += len(request)
     if frame:
         yield frame
 
 
-def _decode_replies(body: bytes, watches: Container[int]) -> Iterator[WireReply]:
-    """Yield the replies in a message of the node, and decode a frame only once for all `watches` that get it.
+def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireReply]:
+    """Yield the replies in a message of the node, and decode a frame only once for all `watch_ids` that get it.
 
     Those replies are adjacent and differ only in the request ID:
 
@@ -107,38 +107,45 @@ def _decode_replies(body: bytes, watches: Container[int]) -> Iterator[WireReply]
     """
     unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
     unpacker.feed(body)
-    end, total = 0, len(body)
-    while end < total:
+    end_offset, body_length = 0, len(body)
+    while end_offset < body_length:
         reply = unpacker.unpack()
-        start, end = end, unpacker.tell()
+        start_offset, end_offset = end_offset, unpacker.tell()
         yield reply
-        if end == total or reply[R_REQUEST_ID] not in watches:
+        if end_offset == body_length or reply[R_REQUEST_ID] not in watch_ids:
             continue
-        id_offset = start + _HEAD_BYTES
-        head, tail = body[start:id_offset], body[id_offset + _ID_BYTES[body[id_offset]] : end]
-        head_fields, tail_fields = reply[:R_REQUEST_ID], reply[R_STATUS:]
-        while body.startswith(head, end):
-            id_offset = end + _HEAD_BYTES
-            tail_offset = id_offset + _ID_BYTES[body[id_offset]]
-            if not body.startswith(tail, tail_offset):
+        id_offset = start_offset + _REPLY_HEADER_BYTES
+        shared_prefix, shared_suffix = (
+            body[start_offset:id_offset],
+            body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : end_offset],
+        )
+        prefix_fields, suffix_fields = reply[:R_REQUEST_ID], reply[R_STATUS:]
+        while body.startswith(shared_prefix, end_offset):
+            id_offset = end_offset + _REPLY_HEADER_BYTES
+            suffix_offset = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
+            if not body.startswith(shared_suffix, suffix_offset):
                 break
-            end = tail_offset + len(tail)
+            end_offset = suffix_offset + len(shared_suffix)
             request_id = (
-                body[id_offset] if tail_offset == id_offset + 1 else int.from_bytes(body[id_offset + 1 : tail_offset])
+                body[id_offset]
+                if suffix_offset == id_offset + 1
+                else int.from_bytes(body[id_offset + 1 : suffix_offset])
             )
-            yield (*head_fields, request_id, *tail_fields)
-        unpacker.read_bytes(end - unpacker.tell())
+            yield (*prefix_fields, request_id, *suffix_fields)
+        unpacker.read_bytes(end_offset - unpacker.tell())
 
 
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
-    def __init__(self, config: Config, address: str, keys: NodeKeys | None, primary: NodeLink | None = None) -> None:
+    def __init__(
+        self, config: Config, address: str, keys: NodeKeys | None, primary_link: NodeLink | None = None
+    ) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
         self.config, self._address, self._keys = config, address, keys
-        self._primary = primary or self
-        self._overflow: NodeLink | None = None
+        self._primary_link = primary_link or self
+        self._overflow_link: NodeLink | None = None
         """An overflow connection for the watches that exceed this connection's limit."""
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
@@ -148,26 +155,26 @@ class NodeLink:
         # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
         self._socket.immediate = True
         self._socket.reconnect_ivl = RECONNECT_MS
-        self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+        self._monitor_socket = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         if keys is not None:
             set_credentials(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
         self._socket.connect(address)
         self._request_ids = itertools.count(1)
-        self._pending: dict[int, tuple[ReplyCallback, float, bytes]] = {}
+        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes]] = {}
         """By id: the callback for the response, when the response counts as lost, and the user."""
         self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
         """By ID: the callback for the watch's frames, and the user."""
         self._keep_alive_at = 0.0
-        self._queues: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
+        self._send_queues: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
         """By user and id: the packed requests of the next batch."""
         self._queued_bytes = 0
-        self._is_blocked = False
+        self._is_send_blocked = False
         """Whether the socket has not taken all of the last batch."""
         self._batch_size = 0
         """The number of requests in the next batch that expect a response."""
-        self._poll_count = 0
+        self._long_poll_count = 0
         """The number of pending polls. Batches do not wait for their clients."""
-        self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
+        self._batch_window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
         self._send_handle: asyncio.Handle | None = None
         """Sends the next batch."""
         self._is_send_scheduled = False
@@ -175,8 +182,8 @@ class NodeLink:
         self._poll_items = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
-        self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._handle_disconnects)
-        self._sweep_handle = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+        self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
+        self._sweep_handle = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
         # A ZeroMQ descriptor signals nothing until its socket has been found empty.
         self._handle_disconnects()
 
@@ -194,34 +201,38 @@ class NodeLink:
         """Send a request on behalf of `user` and return its ID. `callback` is called with the response."""
         request_id = next(self._request_ids)
         # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
-        if user and (len(self._pending) >= PENDING_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
+        if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
             self._loop.call_soon(_deliver, callback, OVERLOADED_REPLY)
             return request_id
         if op in POLLS:
-            callback = self._count_as_poll(callback)
+            callback = self._count_as_long_poll(callback)
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
-        self._pending[request_id] = callback, monotonic() + (min(timeout_ms, REQUEST_MS) + REPLY_GRACE_MS) / 1_000, user
-        self._queues[user][request_id] = packed
+        self._pending_requests[request_id] = (
+            callback,
+            monotonic() + (min(timeout_ms, REQUEST_MS) + REPLY_GRACE_MS) / 1_000,
+            user,
+        )
+        self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         self._batch_size += 1
         if not self._is_send_scheduled:
-            if self._batch_size >= self._window.target_size:
+            if self._batch_size >= self._batch_window.target_size:
                 self._send_soon()
             elif self._send_handle is None:
-                self._send_handle = self._loop.call_later(self._window.closes_at - monotonic(), self._send_batch)
+                self._send_handle = self._loop.call_later(self._batch_window.closes_at - monotonic(), self._send_batch)
         return request_id
 
-    def _count_as_poll(self, callback: ReplyCallback) -> ReplyCallback:
+    def _count_as_long_poll(self, callback: ReplyCallback) -> ReplyCallback:
         def on_reply(reply: WireReply) -> None:
-            self._poll_count -= 1
+            self._long_poll_count -= 1
             callback(reply)
 
-        self._poll_count += 1
+        self._long_poll_count += 1
         return on_reply
 
     def abandon(self, request_id: int) -> None:
         """Stop waiting for the response to a request. Its callback receives `LOST_REPLY`."""
-        pending = self._pending.pop(request_id, None)
+        pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
             callback, _, user = pending
             self._dequeue(user, request_id)
@@ -229,24 +240,24 @@ class NodeLink:
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
-        queue = self._queues.get(user)
+        queue = self._send_queues.get(user)
         if queue is not None and request_id in queue:
             self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
             if not queue:
-                del self._queues[user]
+                del self._send_queues[user]
 
     @property
     def watches(self) -> int:
         """The number of watches, including those on overflow connections."""
-        return len(self._watches) + (0 if self._overflow is None else self._overflow.watches)
+        return len(self._watches) + (0 if self._overflow_link is None else self._overflow_link.watches)
 
     def link_for_watch(self) -> NodeLink:
         """Return a connection with capacity for another watch. The node limits the watches per connection."""
         link = self
         while len(link._watches) >= self.config.watches_per_connection_max:
-            if link._overflow is None:
-                link._overflow = NodeLink(self.config, self._address, self._keys, self)
-            link = link._overflow
+            if link._overflow_link is None:
+                link._overflow_link = NodeLink(self.config, self._address, self._keys, self)
+            link = link._overflow_link
         return link
 
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
@@ -254,7 +265,7 @@ class NodeLink:
         request_id = next(self._request_ids)
         self._watches[request_id] = callback, user
         if self._queued_bytes >= QUEUE_MAX_BYTES:
-            self._loop.call_later(SWEEP_INTERVAL_S, self._fail_watch, request_id)
+            self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
             self._enqueue_urgent(user, op, request_id, arguments)
         return request_id
@@ -275,7 +286,7 @@ class NodeLink:
     def _enqueue_urgent(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
         """Send a watch request without waiting for the batch window, because the watch may need its credit."""
         packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
-        self._queues[user][request_id] = packed
+        self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         if not self._is_send_scheduled:
             self._send_soon()
@@ -290,25 +301,25 @@ class NodeLink:
     def _send_batch(self) -> None:
         if self._socket.closed:
             return
-        self._window.record_in_flight(len(self._pending) - self._poll_count)
-        if self._batch_size or not self._is_blocked:
+        self._batch_window.record_in_flight(len(self._pending_requests) - self._long_poll_count)
+        if self._batch_size or not self._is_send_blocked:
             # The rest of a blocked batch is not a new batch.
-            self._window.record_batch(self._batch_size, monotonic())
+            self._batch_window.record_batch(self._batch_size, monotonic())
         self._batch_size, self._send_handle, self._is_send_scheduled = 0, None, False
-        if not self._is_blocked or self._socket_events() & zmq.POLLOUT:
-            self._is_blocked = not all(map(self._send, list(self._queues)))
+        if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
+            self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
     def _receive(self) -> None:
-        self._window.record_in_flight(len(self._pending) - self._poll_count)
+        self._batch_window.record_in_flight(len(self._pending_requests) - self._long_poll_count)
         while zmq.zmq_poll(self._poll_items, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
             while frame.more:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             self._dispatch_replies(frame.bytes)
-        if self._is_blocked and not self._is_send_scheduled and self._socket_events():
+        if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._send_soon()
 
@@ -317,25 +328,25 @@ class NodeLink:
 
     def _send(self, user: bytes) -> bool:
         """Send the requests of a user. Returns whether the socket took all of them; the rest stays in the queue."""
-        if self._is_blocked:
-            self._shorten_timeouts(user)
-        queue = self._queues.pop(user, {})
+        if self._is_send_blocked:
+            self._deduct_queue_time(user)
+        queue = self._send_queues.pop(user, {})
         requests, sent_count = list(queue.values()), 0
         for frame in _split_into_frames(requests):
             body = b"".join(frame)
             if not self._send_frame(user, body):
-                self._queues[user] = dict(itertools.islice(queue.items(), sent_count, None))
+                self._send_queues[user] = dict(itertools.islice(queue.items(), sent_count, None))
                 return False
             sent_count += len(frame)
             self._queued_bytes -= len(body) + len(frame) * REQUEST_OVERHEAD_BYTES
         return True
 
-    def _shorten_timeouts(self, user: bytes) -> None:
+    def _deduct_queue_time(self, user: bytes) -> None:
         """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
-        queue, now = self._queues[user], monotonic()
-        for request_id in queue.keys() & self._pending.keys():
-            _, lost_at, _ = self._pending[request_id]
-            remaining_ms = int((lost_at - now) * 1_000) - REPLY_GRACE_MS
+        queue, now = self._send_queues[user], monotonic()
+        for request_id in queue.keys() & self._pending_requests.keys():
+            _, reply_deadline, _ = self._pending_requests[request_id]
+            remaining_ms = int((reply_deadline - now) * 1_000) - REPLY_GRACE_MS
             if remaining_ms <= 0:
                 self._dequeue(user, request_id)
                 continue
@@ -348,8 +359,8 @@ class NodeLink:
         """Return whether the socket accepted the frame. Only the first part of a message can block."""
         try:
             if user:
-                self._socket.send(user, _MORE | _NOBLOCK)
-                self._socket.send(b"", _MORE)
+                self._socket.send(user, _SNDMORE | _NOBLOCK)
+                self._socket.send(b"", _SNDMORE)
                 self._socket.send(body)
             else:
                 self._socket.send(body, _NOBLOCK)
@@ -358,47 +369,51 @@ class NodeLink:
         return True
 
     def _dispatch_replies(self, body: bytes) -> None:
-        primary = self._primary
+        primary_link = self._primary_link
         for reply in _decode_replies(body, self._watches):
-            _, request_id, _, primary.cluster_id, primary.node_id, primary.term, revision = reply[:R_RESULT]
-            if revision > primary.revision:  # noqa: PLR1730 -- without a call
-                primary.revision = revision
-            pending = self._pending.pop(request_id, None) or self._watches.get(request_id)
+            _, request_id, _, primary_link.cluster_id, primary_link.node_id, primary_link.term, revision = reply[
+                :R_RESULT
+            ]
+            if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
+                primary_link.revision = revision
+            pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
-                _deliver(pending[_CALLBACK], reply)
+                _deliver(pending[_CALLBACK_FIELD], reply)
 
     # ---------------------------------------------------------------- an unresponsive node
 
     def _handle_disconnects(self) -> None:
-        while self._monitor.poll(0):
-            recv_monitor_message(self._monitor, zmq.NOBLOCK)
-            pending, self._pending = self._pending, {}
+        while self._monitor_socket.poll(0):
+            recv_monitor_message(self._monitor_socket, zmq.NOBLOCK)
+            pending_requests, self._pending_requests = self._pending_requests, {}
             watches, self._watches = self._watches, {}
-            self._queues.clear()
+            self._send_queues.clear()
             self._queued_bytes = 0
-            for callback, _, _ in pending.values():
+            for callback, _, _ in pending_requests.values():
                 _deliver(callback, LOST_REPLY)
             for on_frame, _ in watches.values():
                 _deliver(on_frame, LOST_REPLY)
 
-    def _sweep(self) -> None:
+    def _sweep_timeouts(self) -> None:
         now = monotonic()
-        for request_id in [request_id for request_id, (_, deadline, _) in self._pending.items() if deadline < now]:
+        for request_id in [
+            request_id for request_id, (_, deadline, _) in self._pending_requests.items() if deadline < now
+        ]:
             self.abandon(request_id)
         if now >= self._keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
             self._keep_alive_at = now + KEEP_ALIVE_S
             for request_id, (_, user) in self._watches.items():
-                credit = WatchCreditOp(watch=request_id, credit_bytes=0)
-                self.send_one_way(user, credit.declaration.name, *credit.to_wire())
-        self._sweep_handle = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+                credit_op = WatchCreditOp(watch=request_id, credit_bytes=0)
+                self.send_one_way(user, credit_op.declaration.name, *credit_op.to_wire())
+        self._sweep_handle = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
 
     def close(self) -> None:
         """Close the connection, and those that were opened for more watches."""
-        if self._overflow is not None:
-            self._overflow.close()
+        if self._overflow_link is not None:
+            self._overflow_link.close()
         self._sweep_handle.cancel()
         self._loop.remove_reader(int(self._socket.getsockopt(zmq.FD)))
-        self._loop.remove_reader(int(self._monitor.getsockopt(zmq.FD)))
+        self._loop.remove_reader(int(self._monitor_socket.getsockopt(zmq.FD)))
         self._socket.disable_monitor()
         self._socket.close()
         self._context.destroy(linger=0)

@@ -18,7 +18,7 @@ from danube_raft.net import is_ip_address, resolve_in_background
 from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
-from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD, close_context, open_context
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, close_context, open_context
 from danube_raft.node.transport.peers import PEER_FRAMES_MAX, configure_reconnect, unpack_peer_message
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
@@ -26,8 +26,8 @@ from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 QUEUED_PROBES_MAX = 2
 """The number of probes per address that may wait for a connection. More would only arrive late."""
-ADDRESSES_MAX = 32
-_SEPARATOR = b"+"
+CONNECTED_ADDRESSES_MAX = 32
+_ROUTING_ID_SEPARATOR = b"+"
 
 _connection_ids = itertools.count()
 
@@ -35,8 +35,8 @@ _connection_ids = itertools.count()
 class ProbeSocket:
     """A ROUTER that connects on demand to each probed address and receives the replies.
 
-    It keeps connections to the last `ADDRESSES_MAX` addresses. Each connection has a unique number, because an address
-    may lead to a different node next time. Name resolution results arrive on the same socket.
+    It keeps connections to the last `CONNECTED_ADDRESSES_MAX` addresses. Each connection has a unique number, because
+    an address may lead to a different node next time. Name resolution results arrive on the same socket.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class ProbeSocket:
         self.socket = context.socket(zmq.ROUTER)
         self._context = context
         self._cluster_keys = cluster_keys
-        self.socket.affinity = DEFAULT_IO_THREAD
+        self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
         self.socket.sndhwm = QUEUED_PROBES_MAX
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -63,10 +63,10 @@ class ProbeSocket:
 
     def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
-        received = read_frames(self.socket, PEER_FRAMES_MAX)
-        if received is None:
+        received_frames = read_frames(self.socket, PEER_FRAMES_MAX)
+        if received_frames is None:
             return None
-        frames, public_key, last_frame = received
+        frames, public_key, last_frame = received_frames
         if not frames:
             return ()
         if frames[0].startswith(b"\0"):
@@ -75,7 +75,7 @@ class ProbeSocket:
             for frame in self._unresolved_probes.pop(address, ()):
                 self._send_probe(address, ip_address, frame)
             return ()
-        frames[0] = frames[0].partition(_SEPARATOR)[0]
+        frames[0] = frames[0].partition(_ROUTING_ID_SEPARATOR)[0]
         return unpack_peer_message((frames, public_key, last_frame), 1, self._counters) or (
             NotRaftPort(frames[0].decode(errors="replace")),
         )
@@ -116,14 +116,14 @@ class ProbeSocket:
             return routing_ids
         if previous_ip_address:
             self._disconnect(address)
-        elif len(self._connections) >= ADDRESSES_MAX:
+        elif len(self._connections) >= CONNECTED_ADDRESSES_MAX:
             self._disconnect(next(iter(self._connections)))
         self.socket.ipv6 = ip_address.startswith("[")
         routing_ids = []
         for cluster_key in self._cluster_keys or (None,):
             if cluster_key is not None:
                 set_credentials(self.socket, cluster_key, PEER_PORT_LABEL, None)
-            routing_ids.append(address.encode() + _SEPARATOR + str(next(_connection_ids)).encode())
+            routing_ids.append(address.encode() + _ROUTING_ID_SEPARATOR + str(next(_connection_ids)).encode())
             self.socket.setsockopt(zmq.CONNECT_ROUTING_ID, routing_ids[-1])
             self.socket.connect(f"tcp://{ip_address}")
         self._connections[address] = ip_address, routing_ids
@@ -136,18 +136,18 @@ class ProbeSocket:
 def probe_seeds(config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:
     """Probe all seeds concurrently, for a command-line tool. Returns the replies that arrive in time, by address."""
     context = open_context()
-    probes = ProbeSocket(context, config, Counter(), cluster_keys)
+    probe_socket = ProbeSocket(context, config, Counter(), cluster_keys)
     replies: dict[str, peer.NodeInfo] = {}
     try:
         header = peer.Header(0, 0, 0, 0, 0)
-        probes.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
+        probe_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
         deadline = time.monotonic() + wait_ms / 1000
         while len(replies) < len(config.seed_nodes) and (remaining_s := deadline - time.monotonic()) > 0:
-            probes.socket.poll(int(remaining_s * 1000) + 1)
-            for reply in probes.receive() or ():
+            probe_socket.socket.poll(int(remaining_s * 1000) + 1)
+            for reply in probe_socket.receive() or ():
                 if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):
                     replies[reply.envelope[0].decode()] = reply.message
     finally:
-        probes.close()
+        probe_socket.close()
         close_context(context)
     return replies

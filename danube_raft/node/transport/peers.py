@@ -35,8 +35,8 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import Authenticator, connect, require_authentication
 from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames, rebind
 from danube_raft.node.transport.local_edge import (
-    DEFAULT_IO_THREAD,
-    LINK_THREADS,
+    DEFAULT_IO_THREAD_MASK,
+    PEER_IO_THREAD_COUNT,
     open_context,
 )  # fmt: skip
 from danube_raft.node.transport.loop import Endpoint
@@ -120,7 +120,7 @@ class _Link:
         context: zmq.Context[Any],
         address: str,
         io_thread: int,
-        monitor: zmq.Socket[bytes],
+        monitor_socket: zmq.Socket[bytes],
         keys: NodeKeys | None,
     ) -> None:
         self.address = address
@@ -134,7 +134,7 @@ class _Link:
         # events, but a PAIR could monitor only one link.
         monitor_address = f"inproc://link-{next(_link_ids)}"
         self.control.socket.monitor(monitor_address, zmq.EVENT_CONNECT_RETRIED)
-        monitor.connect(monitor_address)
+        monitor_socket.connect(monitor_address)
 
     @property
     def is_down(self) -> bool:
@@ -179,23 +179,23 @@ class PeerLinks:
         self._context = context
         self._counters = counters
         self._links: dict[int, _Link] = {}
-        self._resolving: set[str] = set()
-        self._logged_addresses: set[str] = set()
+        self._resolving_addresses: set[str] = set()
+        self._logged_failure_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
-        self._resolve_at = 0.0
+        self._next_resolve_at = 0.0
 
     def receive(self) -> Sequence[LinkDown] | None:
         """Receive one event. If a connection was lost or refused, return all peers without a connection.
 
         The other kind of event is a name resolution result. If it contains an address, the link connects to it.
         """
-        received = read_frames(self.socket, 2)
-        if received is None:
+        received_frames = read_frames(self.socket, 2)
+        if received_frames is None:
             return None
-        (address_frame, result_frame), _, _ = received
+        (address_frame, result_frame), _, _ = received_frames
         address = address_frame.decode(errors="replace")
-        if address in self._resolving:
-            self._resolving.remove(address)
+        if address in self._resolving_addresses:
+            self._resolving_addresses.remove(address)
             return self._connect_links(address, result_frame.decode())
         down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
         for link in down_links.values():
@@ -204,16 +204,16 @@ class PeerLinks:
 
     def send(self, messages: list[SetPeers | ToPeer]) -> list[SendFailed]:
         """Send each message on its connection. Returns the messages that could not be sent."""
-        if (now := time.monotonic()) >= self._resolve_at:
-            self._resolve_at = now + RESOLVE_INTERVAL_S
+        if (now := time.monotonic()) >= self._next_resolve_at:
+            self._next_resolve_at = now + RESOLVE_INTERVAL_S
             for link in self._links.values():
                 self._resolve(link.address)
         send_failures = []
         for message in messages:
             if isinstance(message, SetPeers):
                 self._set_peers(message)
-            elif size := self._try_send(message):
-                self._counters[PEER_SENT_BYTES] += size
+            elif sent_bytes := self._try_send(message):
+                self._counters[PEER_SENT_BYTES] += sent_bytes
             else:
                 self._counters[PEER_MESSAGES_UNSENT] += 1
                 send_failures.append(SendFailed(*message))
@@ -245,18 +245,18 @@ class PeerLinks:
                     self._resolve(address)
 
     def _resolve(self, address: str, delay_ms: int = 0) -> None:
-        if address in self._resolving or is_ip_address(address):
+        if address in self._resolving_addresses or is_ip_address(address):
             return
         links = [link for link in self._links.values() if link.address == address and not link.is_down]
-        preferred = links[0].ip_address if links else ""
+        preferred_address = links[0].ip_address if links else ""
         try:
-            resolve_in_background(self._context, address, self.socket, delay_ms / 1000, preferred)
+            resolve_in_background(self._context, address, self.socket, delay_ms / 1000, preferred_address)
         except ValueError as error:
-            self._log_once(address, f"{error}; check raft_advertise in the configuration of that node")
+            self._log_failure_once(address, f"{error}; check raft_advertise in the configuration of that node")
         except RuntimeError as error:
-            self._log_once(address, f"{error} (see `ulimit -u`). Retrying.")
+            self._log_failure_once(address, f"{error} (see `ulimit -u`). Retrying.")
         else:
-            self._resolving.add(address)
+            self._resolving_addresses.add(address)
 
     def _connect_links(self, address: str, ip_address: str) -> Sequence[LinkDown]:
         """Connect the links for `address` to `ip_address`.
@@ -265,34 +265,36 @@ class PeerLinks:
         """
         links = {node_id: link for node_id, link in self._links.items() if link.address == address}
         if ip_address:
-            self._logged_addresses.discard(address)
+            self._logged_failure_addresses.discard(address)
             try:
                 for link in links.values():
                     link.connect_to(ip_address)
             except zmq.ZMQError as error:
-                self._log_once(address, f"{error.strerror}; check raft_advertise in the configuration of that node")
+                self._log_failure_once(
+                    address, f"{error.strerror}; check raft_advertise in the configuration of that node"
+                )
             return ()
-        notifications = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
-        if notifications:
+        link_down_events = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
+        if link_down_events:
             if dns_failure := describe_dns_failures([address]):
-                self._log_once(address, f"{dns_failure}. Retrying.")
+                self._log_failure_once(address, f"{dns_failure}. Retrying.")
             self._resolve(address, RECONNECT_MAX_MS)
-        return notifications
+        return link_down_events
 
-    def _log_once(self, address: str, reason: str) -> None:
+    def _log_failure_once(self, address: str, reason: str) -> None:
         """Log a connection failure once. It is not fatal, because the address is another node's setting."""
-        if address not in self._logged_addresses:
-            self._logged_addresses.add(address)
+        if address not in self._logged_failure_addresses:
+            self._logged_failure_addresses.add(address)
             node_id = next((node_id for node_id, link in self._links.items() if link.address == address), 0)
             log.warning("cannot connect to %s (node %d): %s", address, node_id, reason)
 
     def _choose_io_thread(self) -> int:
         """Choose the I/O thread with the fewest links.
 
-        Links share a thread only if there are more than `LINK_THREADS` peers.
+        Links share a thread only if there are more than `PEER_IO_THREAD_COUNT` peers.
         """
         link_counts = Counter(link.io_thread for link in self._links.values())
-        return min(range(1, 1 + LINK_THREADS), key=lambda io_thread: link_counts[io_thread])
+        return min(range(1, 1 + PEER_IO_THREAD_COUNT), key=lambda io_thread: link_counts[io_thread])
 
 
 PEER_FRAMES_MAX = 3
@@ -316,9 +318,9 @@ class PeerPort:
         keys: NodeKeys | None = None,
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
-        self._has_keys = keys is not None
+        self._has_cluster_key = keys is not None
         require_authentication(self.socket, keys, PEER_PORT_LABEL)
-        self.socket.affinity = DEFAULT_IO_THREAD
+        self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
         self.socket.rcvhwm = RECEIVE_QUEUE_MAX
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
@@ -328,8 +330,8 @@ class PeerPort:
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
-        received = read_frames(self.socket, PEER_FRAMES_MAX, has_keys=self._has_keys)
-        return unpack_peer_message(received, 1, self._counters)
+        received_frames = read_frames(self.socket, PEER_FRAMES_MAX, has_keys=self._has_cluster_key)
+        return unpack_peer_message(received_frames, 1, self._counters)
 
     def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:
         """Send replies. Drops those whose requester has disconnected, and counts them."""
@@ -350,15 +352,18 @@ class PeerPort:
 
 
 def unpack_peer_message(
-    received: ReceivedFrames | None, envelope_min: int, counters: Counter[str]
+    received_frames: ReceivedFrames | None, min_envelope_frames: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
-    """Decode the last frame, which must follow at least `envelope_min` envelope frames. Counts malformed messages."""
-    if received is None:
+    """Decode the last frame, which must follow at least `min_envelope_frames` envelope frames.
+
+    Counts malformed messages.
+    """
+    if received_frames is None:
         return None
-    frames, public_key, last_frame = received
+    frames, public_key, last_frame = received_frames
     counters[PEER_RECEIVED_BYTES] += len(last_frame)
     try:
-        if len(frames) > envelope_min:
+        if len(frames) > min_envelope_frames:
             return (FromPeer(tuple(frames[:-1]), *peer.unpack(frames[-1]), public_key),)
     except Malformed:
         pass
@@ -386,11 +391,11 @@ class SeedLink:
         self._ip_address = ""
         self._dealer = _Dealer(context, 0, keys, None, config.peer_frame_max_bytes)
         self.socket = self._dealer.socket
-        self._resolver_results: zmq.Socket[bytes] = context.socket(zmq.PULL)
+        self._resolver_socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
         self._is_resolving = not is_ip_address(address)
         try:
             if self._is_resolving:
-                resolve_in_background(context, address, self._resolver_results)
+                resolve_in_background(context, address, self._resolver_socket)
             else:
                 self._dealer.connect_to(address)
         except (zmq.ZMQError, ValueError) as error:
@@ -405,21 +410,21 @@ class SeedLink:
 
         This also keeps re-resolving the seed's name, because the seed may move and another node may take its address.
         """
-        resolution = read_frames(self._resolver_results, 2)
-        if resolution is not None:
+        resolver_result = read_frames(self._resolver_socket, 2)
+        if resolver_result is not None:
             self._is_resolving = False
-            (_, result_frame), _, _ = resolution
+            (_, result_frame), _, _ = resolver_result
             ip_address = result_frame.decode()
             if ip_address not in ("", self._ip_address):
                 self._ip_address = ip_address
                 self._dealer.connect_to(ip_address)
         send_failures = [SendFailed(*message) for message in messages if not self._dealer.try_send(message)]
         if not self._is_resolving and not is_ip_address(self._address):
-            preferred = "" if send_failures else self._ip_address
+            preferred_address = "" if send_failures else self._ip_address
             # If no resolver thread can be started, the next request retries.
             with suppress(RuntimeError):
                 resolve_in_background(
-                    self._context, self._address, self._resolver_results, RECONNECT_MAX_MS / 1000, preferred
+                    self._context, self._address, self._resolver_socket, RECONNECT_MAX_MS / 1000, preferred_address
                 )
                 self._is_resolving = True
         return send_failures
@@ -427,7 +432,7 @@ class SeedLink:
     def close(self) -> None:
         """Close the connection and drop its queued messages."""
         self.socket.close()
-        self._resolver_results.close()
+        self._resolver_socket.close()
 
 
 @contextmanager

@@ -49,19 +49,19 @@ def choose_socket_dir(run_dir: Path) -> str:
 
 def _supports_sockets(directory: Path) -> bool:
     """Whether the directory supports Unix sockets. Also true if no file can be created, which is a disk fault."""
-    probe = directory / f"probe.{os.getpid()}"
+    probe_path = directory / f"probe.{os.getpid()}"
     try:
         with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(str(probe))
+            listener.bind(str(probe_path))
     except OSError:
         with contextlib.suppress(OSError):
             # The failed bind may have left a file of another type.
-            probe.unlink(missing_ok=True)
-            probe.write_bytes(b"a file")
+            probe_path.unlink(missing_ok=True)
+            probe_path.write_bytes(b"a file")
             return False
     finally:
         with contextlib.suppress(OSError):
-            probe.unlink()
+            probe_path.unlink()
     return True
 
 

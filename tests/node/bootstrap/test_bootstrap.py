@@ -68,9 +68,9 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     assert 1_700_000_000_000 <= founding.wall_ms <= 1_700_000_000_000 + world.now
 
 
-def test_silent_seed_reason_mentions_cluster_key():
+def test_wait_reason_for_silent_seed_mentions_cluster_key():
     """Such a node cannot be sent the reason for its rejection, so the operator's log line mentions this possibility."""
-    seeds = Seeds(("h1:1", "h2:1"), Member(1, VOTER, "h1:1", "h1:2"), has_keys=True)
+    seeds = Seeds(("h1:1", "h2:1"), Member(1, VOTER, "h1:1", "h1:2"), has_cluster_key=True)
     assert seeds.obstacles(0) == ["waiting for h2:1 to respond, with the same cluster key as this node"]
 
 
@@ -326,7 +326,7 @@ def test_member_joins_without_reaching_the_initialiser():
 # ---------------------------------------------------------------- replaced, racing
 
 
-def test_member_wiped_before_agreeing_restarts_bootstrap():
+def test_member_wiped_before_prepare_init_restarts_bootstrap():
     world = BootstrapWorld(12, node_ids=[10, 20, 30])
     host_1, host_2, host_3 = world.hosts
     start_all(world)
@@ -343,7 +343,7 @@ def test_member_wiped_before_agreeing_restarts_bootstrap():
     assert host_1.data_dir.read_founding() != first
 
 
-def test_member_wiped_after_agreeing_restarts_bootstrap():
+def test_member_wiped_after_prepare_init_restarts_bootstrap():
     world = start_with_partition(13, partitioned_index=1)
     host_1, host_2, host_3 = world.hosts
     first = host_1.data_dir.read_founding()
@@ -379,7 +379,7 @@ def test_restarted_initialiser_detects_replaced_member():
     assert await_single_cluster(world) == {10, 20, 35}
 
 
-def test_initialiser_with_shorter_seed_list_omits_others():
+def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     world = start_with_partition(17, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
     assert host_2.data_dir.read_founding() == host_1.data_dir.read_founding() is not None
@@ -628,7 +628,7 @@ def test_prepare_init_is_idempotent_and_exclusive():
     ).promised
 
 
-def test_stale_reply_does_not_release_agreement():
+def test_stale_node_info_does_not_cancel_bootstrap_agreement():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
     node = Bootstrap(CONFIG, MemoryDataDir(10), random.Random(1).randrange, lambda: 5)
     node.tick(0)
@@ -659,7 +659,7 @@ def take_probe_nonce(node, now):
     return request.message.nonce
 
 
-def test_reply_to_earlier_start_does_not_release_agreement():
+def test_reply_to_pre_restart_probe_does_not_cancel_bootstrap_agreement():
     data_dir = MemoryDataDir(10)
     data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
@@ -681,7 +681,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 
 
 @pytest.mark.parametrize("cluster_id", [0, 66])
-def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
+def test_initialiser_abandoning_cluster_cancels_bootstrap_agreement(cluster_id):
     data_dir = MemoryDataDir(10)
     data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
@@ -697,7 +697,7 @@ def test_initialiser_abandoning_cluster_releases_agreement(cluster_id):
         assert founding.initialiser == 10
 
 
-def test_node_joins_only_agreed_cluster_once_it_runs():
+def test_node_joins_only_its_agreed_cluster_once_that_is_initialised():
     data_dir = MemoryDataDir(10)
     data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
@@ -713,7 +713,7 @@ def test_node_joins_only_agreed_cluster_once_it_runs():
     assert data_dir.read_identity().cluster_id == 77
 
 
-def test_agreements_count_only_for_same_cluster_and_member():
+def test_bootstrap_agreements_count_only_for_same_cluster_and_member():
     data_dir = MemoryDataDir(10)
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)

@@ -70,7 +70,7 @@ def test_batch_with_forged_origin_is_rejected():
     assert not node.pop_sent(local.Write)
 
 
-def test_leader_rejection_is_marked_as_from_other_node():
+def test_batch_rejected_by_leader_is_flagged_as_remote_rejection():
     node = SteppedConsensus()
     node.follow(1)
     node.receive_from_peer(1, peer.ForwardRejected((2, 4, 3), "overloaded", 0))
@@ -104,7 +104,7 @@ def test_read_index_fails_without_leader_or_link():
     assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, -1)]
 
 
-def test_follower_rejects_forwarded_read():
+def test_follower_rejects_read_index_forwarded_to_it():
     node = SteppedConsensus()
     node.follow(1)
     node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1)))
@@ -139,7 +139,7 @@ def test_forwarded_read_of_newer_term_is_not_confirmed():
     assert not node.pop_peer_messages(peer.ForwardReadReply)
 
 
-def test_passive_follower_does_not_count_for_its_reads():
+def test_read_only_follower_does_not_count_toward_read_index_quorum():
     node = SteppedConsensus(read_only=True)
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
@@ -257,7 +257,7 @@ def test_vote_requests_do_not_make_member_reachable():
     assert member_field(node, "low_space") == [False, False, True]
 
 
-def test_lost_ack_log_line_names_member_address(caplog):
+def test_lost_acknowledged_entries_are_logged_with_member_address(caplog):
     """Operators recognise hosts, not node IDs."""
     node = SteppedConsensus(2)
     node.win_election()
@@ -285,7 +285,7 @@ def entry(index, node_id):
     return Entry(index, 2, KIND_BATCH, 0, 0, (node_id, 4, index), b"")
 
 
-def test_unawaited_entries_are_delivered_in_one_batch():
+def test_entries_that_no_client_awaits_reach_kv_server_in_one_batch():
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
     node.advance(APPLY_DELAY_MS - 1)
@@ -295,14 +295,14 @@ def test_unawaited_entries_are_delivered_in_one_batch():
     assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [21, 22]
 
 
-def test_own_entry_is_delivered_without_delay():
+def test_locally_proposed_entry_reaches_kv_server_without_delay():
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
     node.receive_from_peer(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, node.node_id),)))
     assert [message.entries[0].index for message in node.pop_sent(local.Committed)] == [21, 22]
 
 
-def test_entry_awaited_by_read_is_delivered_without_delay():
+def test_entry_awaited_by_read_reaches_kv_server_without_delay():
     node = make_follower()
     node.receive_from_peer(1, peer.ForwardReadReply((node.node_id, 4, 1), 22))
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 22, 0, (entry(21, 1), entry(22, 1))))

@@ -57,7 +57,7 @@ def test_startup_loads_newest_snapshot_matching_the_log(points, expected_point):
     assert node.pop_sent(local.LoadSnapshot) == [local.LoadSnapshot(*expected_point)]
 
 
-def test_snapshot_choice_waits_for_log_recovery():
+def test_startup_snapshot_is_chosen_only_after_log_recovery():
     boot = Boot(SMALL_LIMITS, Identity(2, CLUSTER, 4), FOUNDING)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.SnapshotsFound(((8, 1),)), 1)
@@ -120,7 +120,7 @@ def test_installed_snapshot_suffices_for_startup():
 # ---------------------------------------------------------------- purging
 
 
-def test_log_is_not_purged_with_one_snapshot():
+def test_log_is_not_purged_while_only_one_snapshot_exists():
     assert take_snapshots(make_follower(), 10) == []
 
 
@@ -133,12 +133,12 @@ def test_log_is_purged_up_to_older_snapshot():
     assert take_snapshots(node, 20) == [local.Purge(15, 150, FOUNDING.configuration)]
 
 
-def test_purge_keeps_tail_before_newest_snapshot():
+def test_log_purge_keeps_tail_entries_before_newest_snapshot():
     node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=7))
     assert take_snapshots(node, 10, 15) == [local.Purge(8, 0, FOUNDING.configuration)]
 
 
-def test_log_tail_is_limited_in_bytes():
+def test_log_tail_kept_after_purge_is_limited_in_bytes():
     node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=100, snapshot_tail_bytes=3_000), size=10)
     assert take_snapshots(node, 10, 15) == [], "the entry count applies where sizes are unknown"
     for first in range(21, 31):
@@ -151,7 +151,7 @@ def test_log_tail_is_limited_in_bytes():
     assert [purge.index for purge in take_snapshots(node, 39, 40)] == [30, 37]
 
 
-def test_purge_waits_for_applied_index():
+def test_log_is_not_purged_beyond_applied_index():
     """The kv-server may report a snapshot before it reports the matching applied index."""
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 30, 0, entries(21, 30)))
@@ -172,7 +172,7 @@ def test_purge_records_configuration_at_purged_index():
     assert take_snapshots(node, 30) == [local.Purge(25, 250, LARGER_CONFIGURATION)]
 
 
-def test_chain_request_is_relayed_to_log_writer():
+def test_hash_chain_request_is_relayed_to_log_writer():
     node = make_follower()
     node.receive(KV, local.GetChain(20))
     assert node.pop_sent(local.GetChain) == [local.GetChain(20)]
@@ -201,7 +201,7 @@ def test_peer_needing_purged_entries_gets_newest_snapshot():
     assert row["progress"] == "snapshot"
 
 
-def test_chunks_follow_receiver_offset_within_window():
+def test_snapshot_chunks_are_sent_within_window_after_acked_offset():
     node = leader_with_purged_log()
     assert take_chunk_offsets(node) == [0], "only one chunk is sent before the first reply"
     deliver_chunk_reply(node, 100)
@@ -212,7 +212,7 @@ def test_chunks_follow_receiver_offset_within_window():
     assert take_chunk_offsets(node) == []
 
 
-def test_transfer_resumes_at_receiver_offset():
+def test_snapshot_transfer_resumes_at_receiver_offset():
     """The first part may have come from another leader."""
     node = leader_with_purged_log()
     assert take_chunk_offsets(node) == [0]
@@ -256,7 +256,7 @@ def test_restarted_receiver_gets_whole_snapshot_again(offset, caplog):
     assert caplog.text == ""
 
 
-def test_unconfirmed_snapshot_resends_last_byte():
+def test_leader_resends_last_snapshot_byte_if_install_is_unconfirmed():
     node = leader_with_purged_log()
     take_chunk_offsets(node)
     deliver_chunk_reply(node, 250)
@@ -303,7 +303,7 @@ def leader_with_pinned_log(config=SMALL_LIMITS):
     return node
 
 
-def test_log_stays_pinned_until_receiver_catches_up():
+def test_log_is_retained_until_snapshot_receiver_catches_up():
     """Otherwise the receiver would need the next snapshot as soon as it has this one, indefinitely."""
     node = leader_with_pinned_log()
     node.advance_as_leader(3 * SILENCE_MS)
@@ -317,7 +317,7 @@ def test_log_stays_pinned_until_receiver_catches_up():
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
 
 
-def test_log_pin_expires_if_receiver_never_catches_up():
+def test_log_retention_expires_if_snapshot_receiver_never_catches_up():
     node = leader_with_pinned_log(replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
     node.advance_as_leader(1_900)
     assert node.pop_sent(local.Purge) == []
@@ -325,21 +325,21 @@ def test_log_pin_expires_if_receiver_never_catches_up():
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
 
 
-def test_log_pin_is_released_if_receiver_loses_snapshot():
+def test_log_retention_ends_if_receiver_loses_snapshot():
     node = leader_with_pinned_log()
     node.receive_from_peer(3, peer.AppendReply(False, 10, 0, 0, True))
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
     assert [message.index for _, message in complete_chunk_reads(node)] == [20]
 
 
-def test_log_pin_is_released_after_losing_leadership():
+def test_log_retention_for_snapshot_receiver_ends_with_leadership():
     node = leader_with_pinned_log()
     node.term = 3
     node.receive_from_peer(1, peer.Heartbeat(0, 0, 0))
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
 
 
-def test_log_pin_expires_if_transfer_never_completes():
+def test_log_retention_expires_if_snapshot_transfer_never_completes():
     node = leader_with_purged_log(snapshots=(5, 10), config=replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
     take_snapshots(node, 15, 20)
     node.advance_as_leader(1_900)
@@ -351,7 +351,7 @@ def test_log_pin_expires_if_transfer_never_completes():
     )
 
 
-def test_absent_peer_pins_log_once_until_it_replies():
+def test_silent_peer_delays_log_purge_only_once_until_it_replies():
     """Otherwise each newer snapshot for the absent peer would pin the log for another full period."""
     node = leader_with_purged_log(config=replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
     last = 20
@@ -371,12 +371,12 @@ def test_absent_peer_pins_log_once_until_it_replies():
     node.advance_as_leader(200, last)
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [30]
     assert [snapshot() for _ in range(3)] == [[40], [50], [60]]
-    assert node.handler._snapshots._sender._transfers[3].snapshot.index == 60
+    assert node.handler._snapshot_coordinator._sender._transfers[3].snapshot.index == 60
     deliver_chunk_reply(node, 10, index=60)
     assert [snapshot() for _ in range(2)] == [[], []]
 
 
-def test_log_pin_is_limited_in_bytes():
+def test_log_retained_for_snapshot_receiver_is_limited_in_bytes():
     node = leader_with_purged_log(
         snapshots=(5, 10), config=replace(SMALL_LIMITS, snapshot_pin_bytes=1_024, snapshot_tail_bytes=64)
     )
@@ -448,7 +448,7 @@ def test_snapshot_install_is_ordered_with_committed_entries():
     assert len(status["members"]) == 4, "the snapshot carries the configuration"
 
 
-def test_entries_are_withheld_during_snapshot_install():
+def test_committed_entries_are_withheld_during_snapshot_install():
     """The purge must not overtake what the kv-server applies."""
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 20, 0, entries(21, 40)))
@@ -462,7 +462,7 @@ def test_entries_are_withheld_during_snapshot_install():
     assert [entry.index for entry in kv_messages[1].entries] == [31, 32, 33, 34, 35]
 
 
-def test_install_waits_until_kv_server_has_loaded_state():
+def test_snapshot_install_waits_until_kv_server_has_loaded_state():
     node = SteppedConsensus(recovered=recovered(purged=4), points=((4, 1),), load=False, config=SMALL_LIMITS)
     node.follow(1)
     node.receive_from_peer(1, chunk())
@@ -473,10 +473,10 @@ def test_install_waits_until_kv_server_has_loaded_state():
     assert len(node.pop_sent(local.InstallPoint)) == 1
 
 
-def test_chunks_are_ignored_until_kv_server_has_reported():
+def test_chunks_are_ignored_until_kv_server_has_listed_its_snapshots():
     """The kv-server deletes the previous boot's unfinished files by name."""
     node = SteppedConsensus(recovered=recovered(), load=False)
-    node.handler._snapshots._has_kv_reported = False
+    node.handler._snapshot_coordinator._has_kv_listed_snapshots = False
     node.follow(1)
     node.receive_from_peer(1, chunk())
     assert node.pop_sent(local.StageChunk) == []
@@ -523,7 +523,7 @@ def test_chunk_does_not_reset_election_timer():
     assert node.handler.next_timer() == previous_timer
 
 
-def test_candidate_skips_install_and_next_leader_resumes():
+def test_candidate_skips_snapshot_install_and_next_leader_resumes_it():
     node = make_follower()
     node.receive_from_peer(1, chunk())
     node.now = node.handler.next_timer()
@@ -552,7 +552,7 @@ def test_second_snapshot_waits_for_first_install():
     assert node.pop_sent(local.SnapshotInstalled) == [local.SnapshotInstalled(40, 2)]
 
 
-def test_snapshots_older_than_install_are_ignored():
+def test_local_snapshots_older_than_installed_snapshot_are_ignored():
     """The log does not reach back to them, so they cannot serve as a fallback."""
     node = make_follower()
     node.receive(KV, snapshot_done(15))
@@ -567,7 +567,7 @@ def test_snapshots_older_than_install_are_ignored():
     assert [purge.index for purge in take_snapshots(node, 40)] == [36]
 
 
-def test_chain_request_is_dropped_during_install():
+def test_hash_chain_request_is_dropped_during_snapshot_install():
     node = make_follower()
     receive_full_snapshot(node)
     node.receive(KV, local.GetChain(20))

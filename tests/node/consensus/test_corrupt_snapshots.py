@@ -59,7 +59,7 @@ def leader_with_one_snapshot():
 # ---------------------------------------------------------------- consensus
 
 
-def test_rejected_snapshot_is_verified_before_resending(caplog):
+def test_snapshot_rejected_by_follower_is_verified_before_resending(caplog):
     node = leader_with_purged_log()
     reject_snapshot(node, 15)
     assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
@@ -67,7 +67,7 @@ def test_rejected_snapshot_is_verified_before_resending(caplog):
     assert take_sent_chunks(node) == []
 
 
-def test_unreadable_snapshot_is_verified():
+def test_leader_requests_verification_of_unreadable_snapshot():
     node = leader_with_purged_log()
     assert complete_chunk_reads(node, b"") == []
     assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
@@ -91,7 +91,7 @@ def test_older_snapshot_is_sent_if_newest_is_deleted():
     assert take_sent_chunks(node) == [(10, 100), (10, 200)], "a transfer in progress continues"
 
 
-def test_replacement_is_sent_if_only_snapshot_is_deleted():
+def test_new_snapshot_is_sent_if_the_only_snapshot_is_deleted():
     """Nothing more may be applied for days, so the replacement ends with the same entry."""
     node = leader_with_one_snapshot()
     reject_snapshot(node, 9)
@@ -240,7 +240,7 @@ def test_superseded_snapshot_is_reported_unusable(tmp_path):
     assert node.pop_sent(local.GetChain) == []
 
 
-def test_verification_is_skipped_while_taking_snapshot(tmp_path):
+def test_snapshot_verification_is_skipped_while_taking_a_snapshot(tmp_path):
     """The child that takes a snapshot deletes older ones based on what was known when it started."""
     node = kv_with_snapshots(tmp_path, 10, 20)
     node.commit(*puts(21, 25))

@@ -9,7 +9,7 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 
 
-def test_restarted_removed_node_exits_without_commit_index():
+def test_removed_node_exits_after_restart_before_learning_commit_index():
     """The node's log has a configuration that includes the node, and no leader sends it the next configuration."""
     node = SteppedConsensus(recovered=recovered(last=9))
     member_1, member_2, member_3, _ = MEMBERS

@@ -66,7 +66,7 @@ def leader():
     return node
 
 
-def test_election_line_names_silent_leader(follower, caplog):
+def test_election_log_names_silent_leader_as_cause(follower, caplog):
     caplog.set_level("INFO")
     follower.advance(2_500)
     follower.follow(3, term=3)
@@ -75,14 +75,14 @@ def test_election_line_names_silent_leader(follower, caplog):
     assert sum("was elected" in message for message in caplog.messages) == 1
 
 
-def test_returning_leader_is_logged_as_still_leader(follower):
+def test_leader_regaining_contact_is_logged_as_still_leader(follower):
     follower.advance(2_500)
     follower.follow(1)
     assert election_lines(follower)["kept"].startswith("N1 is still the leader")
     assert follower.handler.report(follower.now)["leader_changes"] == 1
 
 
-def test_election_line_names_closed_connection(follower):
+def test_election_log_names_closed_leader_connection_as_cause(follower):
     follower.advance(50)
     follower.receive(LINKS, LinkDown(1))
     follower.advance(600)
@@ -90,14 +90,14 @@ def test_election_line_names_closed_connection(follower):
     assert logged_cause(follower, "elected") == "the connection to N1 was closed (its process may have exited)"
 
 
-def test_election_line_names_follower_pause(follower):
+def test_election_log_names_follower_process_pause_as_cause(follower):
     pause(follower, 5_000)
     follower.handler.receive(LINKS, LinkDown(3), follower.now)
     follower.follow(3, term=3)
     assert "its process was paused or starved of CPU for 5.0 s" in logged_cause(follower, "elected")
 
 
-def test_election_line_ignores_earlier_follower_pause(follower):
+def test_election_log_does_not_blame_earlier_follower_process_pause(follower):
     pause(follower, 1_100)
     follower.follow(1)
     advance_with_messages(follower, 500, (1, HEARTBEAT))
@@ -106,7 +106,7 @@ def test_election_line_ignores_earlier_follower_pause(follower):
     assert logged_cause(follower, "elected").startswith("N1 was silent")
 
 
-def test_election_line_ignores_late_transfer_message(follower):
+def test_election_log_ignores_late_leadership_transfer_message(follower):
     vote = peer.RequestVote(1, 1, transfer=True)
     follower.receive_from_peer(3, vote, term=3)
     follower.follow(3, term=3)
@@ -117,7 +117,7 @@ def test_election_line_ignores_late_transfer_message(follower):
     assert logged_cause(follower, "elected").startswith("N3 was silent")
 
 
-def test_step_down_line_names_hung_fsync_despite_pause(leader):
+def test_step_down_log_blames_hung_fsync_rather_than_process_pause(leader):
     leader.is_disk_stalled = True
     leader.receive(KV, local.Propose(1, b"batch"))
     pause(leader, 1_100)
@@ -125,31 +125,31 @@ def test_step_down_line_names_hung_fsync_despite_pause(leader):
     assert re.fullmatch(r"an fsync on its disk has been pending for 2\.\d s", logged_cause(leader, "lost"))
 
 
-def test_step_down_line_names_leader_pause(leader):
+def test_step_down_log_names_leader_process_pause_as_cause(leader):
     pause(leader, 4_000)
     leader.follow(3, term=3)
     assert logged_cause(leader, "lost") == "its process was paused or starved of CPU for 4.0 s or more"
 
 
-def test_step_down_line_names_silent_followers(leader):
+def test_step_down_log_names_silent_followers_as_cause(leader):
     leader.advance(2_500)
     assert re.fullmatch(r"N1 was silent for 2\.\d s and N3 was silent for 2\.\d s", logged_cause(leader, "lost"))
 
 
-def test_step_down_line_names_one_way_partition(leader):
+def test_step_down_log_names_one_way_partition_as_cause(leader):
     pre_vote = peer.RequestPreVote(3, 1, 1)
     advance_with_messages(leader, 2_500, (1, pre_vote), (3, pre_vote))
     assert logged_cause(leader, "lost") == "N1 is not receiving its messages and N3 is not receiving its messages"
 
 
-def test_step_down_line_ignores_long_dead_minority(leader):
+def test_step_down_log_does_not_blame_long_dead_minority(leader):
     advance_as_leader(leader, 5_000, 3)
     leader.follow(3, term=3)
     assert logged_cause(leader, "lost") == "other nodes started a newer term"
 
 
 @pytest.mark.parametrize("succeeds", [True, False])
-def test_step_down_line_names_transfer_only_if_successful(leader, succeeds):
+def test_step_down_log_names_leadership_transfer_only_if_successful(leader, succeeds):
     leader.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     leader.receive(KV, local.TransferLeadership())
     assert leader.pop_sent(local.TransferLeadershipReply) == [local.TransferLeadershipReply(True)]

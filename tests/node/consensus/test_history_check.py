@@ -65,7 +65,7 @@ def test_follower_accepts_nothing_until_history_check_passes():
 
 
 @pytest.mark.parametrize("outline", [{"term_starts": OTHER_TERM_STARTS}, {"chain": OTHER_CHAIN}])
-def test_follower_exits_if_the_leader_has_another_history(outline):
+def test_follower_exits_if_leader_log_history_has_diverged(outline):
     node = follower()
     node.receive_raw_from_peer(1, APPEND)
     with pytest.raises(HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"):
@@ -73,7 +73,7 @@ def test_follower_exits_if_the_leader_has_another_history(outline):
     assert node.peek(local.Write) == []
 
 
-def test_follower_compares_the_last_shared_entry_in_a_second_round():
+def test_history_check_compares_last_common_entry_in_second_round():
     node = follower()
     node.term = 3
     node.receive_raw_from_peer(1, HEARTBEAT)
@@ -85,7 +85,7 @@ def test_follower_compares_the_last_shared_entry_in_a_second_round():
         deliver_compare_reply(node, second, leader_starts, OTHER_CHAIN)
 
 
-def test_follower_retries_the_request_and_ignores_other_replies():
+def test_follower_retries_compare_log_and_ignores_stale_replies():
     node = follower()
     node.receive_raw_from_peer(1, APPEND)
     request = read_outline(node)
@@ -143,20 +143,20 @@ def resend_last_entry(node):
     return job
 
 
-def test_follower_accepts_old_leader_whose_resent_entry_matches():
+def test_follower_accepts_old_release_leader_whose_resent_entry_matches():
     node = follower()
     node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=False))
     assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
 
 
-def test_follower_exits_if_the_resent_entry_of_an_old_leader_differs():
+def test_follower_exits_if_entry_resent_by_old_release_leader_differs():
     node = follower()
     with pytest.raises(HistoryConflict, match="entry 9 "):
         node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=True))
 
 
 @pytest.mark.parametrize("differs", [True, False])
-def test_follower_never_accepts_old_leader_with_a_shorter_log_in_its_term(differs):
+def test_follower_rejects_old_release_leader_missing_entries_of_its_own_term(differs):
     """If only a no-op can be compared, the follower waits for the leader's next entry."""
     node = follower()
     node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 5, 0, ()))
@@ -183,7 +183,7 @@ def request_outline(leader, follower_chain):
     assert leader.pop_peer_messages(peer.CompareLogReply) == [(3, peer.CompareLogReply(7, own_starts, 2, CHAIN))]
 
 
-def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
+def test_leader_reports_diverged_member_log_until_the_logs_match_again(caplog):
     leader = SteppedConsensus()
     leader.win_election()
     request_outline(leader, OTHER_CHAIN)
@@ -193,7 +193,7 @@ def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
     assert diagnostics(leader)["history_conflicts"] == []
 
 
-def test_leader_with_pending_write_unmutes_log_writer_for_comparison():
+def test_compare_log_request_makes_leader_poll_log_writer_again():
     """The leader normally ignores its disk until a follower acknowledges, but here the follower is waiting for it."""
     leader = SteppedConsensus()
     leader.win_election()

@@ -28,7 +28,7 @@ def appended_configurations(node):
     return [unpack_configuration(entry.payload).members for entry in entries if entry.kind == KIND_CONFIGURATION]
 
 
-def test_joining_node_finds_moved_leader():
+def test_joining_node_finds_leader_at_its_new_address():
     """Only the leader can admit the node, and only the other members have the leader's new address."""
     node = SteppedConsensus(4)
     member_1, member_2, member_3, _ = MEMBERS
@@ -87,7 +87,7 @@ def test_nodes_on_copied_volume_are_logged_by_address(caplog, extra_boots):
     assert "disk" not in caplog.text
 
 
-def test_member_moving_twice_is_not_reported_as_copy(caplog):
+def test_member_changing_address_repeatedly_is_not_logged_as_cloned_node(caplog):
     node = SteppedConsensus()
     node.win_election()
     for boot_epoch, address in (

@@ -9,7 +9,7 @@ from stepped_node import SteppedNode
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.disk_space import TRANSFER_INTERVAL_MS, TRANSFER_RETRY_MS, DiskSpace
+from danube_raft.node.consensus.disk_space import LEADER_TRANSFER_INTERVAL_MS, LEADER_TRANSFER_RETRY_MS, DiskSpace
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
@@ -58,7 +58,7 @@ def test_low_space_threshold_has_hysteresis():
 def test_low_space_threshold_covers_two_snapshots():
     """The next snapshot is written before the oldest is deleted."""
     disk_space = make_disk_space()
-    disk_space.snapshot_bytes = 500
+    disk_space.last_snapshot_bytes = 500
     disk_space.record_free_space(999)
     assert disk_space.is_low
     disk_space.record_free_space(1_125)
@@ -101,7 +101,7 @@ def make_leader():
     return node
 
 
-def test_kv_server_is_notified_once_per_space_change():
+def test_kv_server_is_notified_once_per_low_space_transition():
     node = SteppedConsensus()
     for message in (AMPLE_SPACE, LOW_SPACE, LOW_SPACE, AMPLE_SPACE, AMPLE_SPACE):
         node.receive(LOG, message)
@@ -117,7 +117,7 @@ def run_heartbeats(node, times):
         node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
 
 
-def test_low_space_leader_transfers_once_per_minute():
+def test_low_space_leader_transfers_leadership_at_most_once_per_minute():
     """Two nodes that are low on space must not pass leadership back and forth with no writes in between."""
     node = make_leader()
     run_heartbeats(node, 1)
@@ -125,13 +125,13 @@ def test_low_space_leader_transfers_once_per_minute():
     assert transfer_targets(node) == [1]
     run_heartbeats(node, 11)
     node.sent.clear()
-    run_heartbeats(node, TRANSFER_INTERVAL_MS // 100 - 12)
+    run_heartbeats(node, LEADER_TRANSFER_INTERVAL_MS // 100 - 12)
     assert transfer_targets(node) == []
     run_heartbeats(node, 2)
     assert set(transfer_targets(node)) == {1}
 
 
-def test_new_leader_awaits_space_reports_before_transfer():
+def test_new_leader_awaits_peer_disk_reports_before_leadership_transfer():
     """The leader has only acks so far. Reporting low space on a guess would reject client writes needlessly."""
     node = make_leader()
     node.receive(LOG, LOW_SPACE)
@@ -139,11 +139,11 @@ def test_new_leader_awaits_space_reports_before_transfer():
     node.now += Config().heartbeat_ms
     node.tick()
     assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [False, False]
-    run_heartbeats(node, TRANSFER_RETRY_MS // 100)
+    run_heartbeats(node, LEADER_TRANSFER_RETRY_MS // 100)
     assert set(transfer_targets(node)) == {1}
 
 
-def test_leader_without_successor_reports_low_space():
+def test_leader_without_transfer_target_sends_low_space_in_heartbeats():
     """Otherwise the other nodes would keep accepting writes that fill the leader's disk."""
     node = make_leader()
     for other in (1, 3):
@@ -155,7 +155,7 @@ def test_leader_without_successor_reports_low_space():
     assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [True, True]
     node.sent.clear()
     node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
-    node.now += TRANSFER_RETRY_MS
+    node.now += LEADER_TRANSFER_RETRY_MS
     node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
     assert transfer_targets(node) == [1]
 
@@ -181,7 +181,7 @@ def test_follower_reports_low_space_in_heartbeat_replies():
     assert [message.low_space for _, message in node.pop_peer_messages(peer.HeartbeatReply)] == [True]
 
 
-def test_low_space_follower_still_acknowledges():
+def test_low_space_follower_still_acknowledges_entries():
     """Entries that are already in the log still need a quorum."""
     node = SteppedConsensus()
     node.follow(1)
@@ -214,14 +214,14 @@ def low_space_node():
         ("allocate_id", ("counter",)),
     ],
 )
-def test_low_space_rejects_growing_writes_before_proposal(low_space_node, op, arguments):
+def test_low_space_rejects_writes_that_need_space_before_proposal(low_space_node, op, arguments):
     """Rejecting them at apply time would make the replicas diverge."""
     applied_index = low_space_node.machine.applied_index
     assert low_space_node.call(op, *arguments)[0] == NoSpace.code
     assert low_space_node.machine.applied_index == applied_index
 
 
-def test_low_space_accepts_deletes_and_renewals(low_space_node):
+def test_low_space_accepts_deletes_and_lease_renewals(low_space_node):
     assert low_space_node.call("put_with_ttl", "/lease", b"v", 90_000)[0] == 0
     assert low_space_node.call("get", "/old")[0] == 0
     assert low_space_node.call("delete", "/old")[0] == 0

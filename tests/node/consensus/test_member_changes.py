@@ -8,7 +8,7 @@ from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsens
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.discovery import JOIN_INTERVAL_MS
-from danube_raft.node.consensus.member_changes import CHECK_INTERVAL_MS, JOINING_MAX
+from danube_raft.node.consensus.member_changes import CATCH_UP_CHECK_INTERVAL_MS, JOINING_NODES_MAX
 from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS
 from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
@@ -113,7 +113,7 @@ def test_member_address_changes_once_new_leader_commits():
     assert "moved:3" in member_addresses(node)
 
 
-def test_request_from_other_version_gets_error_response():
+def test_membership_request_in_other_release_format_gets_error_response():
     """Regression: such a request crashed the leader's consensus process."""
     node = SteppedConsensus()
     node.win_election()
@@ -137,11 +137,11 @@ def test_request_from_other_version_gets_error_response():
 def test_concurrent_joining_nodes_are_limited():
     node = SteppedConsensus()
     node.win_election()
-    for sender in range(10, 10 + 2 * JOINING_MAX):
+    for sender in range(10, 10 + 2 * JOINING_NODES_MAX):
         node.receive_from_peer(sender, peer.Join(VOTER, f"new:{sender}", f"new:{sender + 100}", ()))
     node.tick()
     *_, links = node.pop_sent(SetPeers)
-    assert len(links.addresses) == 2 + JOINING_MAX
+    assert len(links.addresses) == 2 + JOINING_NODES_MAX
 
 
 @pytest.mark.parametrize(("level", "should_join"), [(1, False), (2, True)])
@@ -156,12 +156,12 @@ def test_node_below_feature_level_cannot_join(level, should_join, caplog):
     new_member = MEMBERS[3]
     node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (), feature_level=level))
     node.receive_from_peer(4, peer.AppendReply(True, 2, 0, 0, True))
-    node.advance_as_leader(CHECK_INTERVAL_MS)
+    node.advance_as_leader(CATCH_UP_CHECK_INTERVAL_MS)
     assert (new_member.raft_addr in member_addresses(node)) == should_join
     assert ("install the version that the other nodes run" in caplog.text) != should_join
 
 
-def test_empty_node_at_member_address_is_reported_as_loss():
+def test_empty_node_at_member_address_is_reported_as_data_loss():
     node = SteppedConsensus()
     info = peer.NodeInfo(9, CLUSTER, MEMBERS[2].raft_addr, MEMBERS[2].client_addr, (), False, 0, 1)
     header = peer.Header(CLUSTER, 9, 2, 0, 1)
@@ -178,7 +178,7 @@ def rejection_reason(node, *request):
     return str(reason)
 
 
-def test_rejected_change_names_unreachable_member():
+def test_rejected_membership_change_names_unreachable_member():
     node = SteppedConsensus()
     node.win_election()
     node.advance_as_leader(Config().election_min_ms + 1)
@@ -200,7 +200,7 @@ def test_last_voter_cannot_be_removed_even_with_force():
         )
 
 
-def test_rejected_transfer_explains_requirements():
+def test_rejected_leadership_transfer_states_the_reason():
     node = SteppedConsensus()
     node.win_election()
     node.advance_as_leader(Config().election_min_ms, match=0)
@@ -231,7 +231,7 @@ def acknowledge_log(node, *followers):
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("action", ["remove", "demote"])
-def test_change_before_first_commit_of_term_is_retryable(action, force):
+def test_membership_change_before_first_commit_of_term_is_retryable(action, force):
     node = SteppedConsensus()
     node.win_election()
     assert request_change(node, action, "1", force) == NoLeader.code
@@ -240,7 +240,7 @@ def test_change_before_first_commit_of_term_is_retryable(action, force):
 
 
 @pytest.mark.parametrize(("action", "member"), [("remove", "3"), ("demote", "3"), ("transfer", "1")])
-def test_new_leader_waits_for_slow_voter_before_rejecting(action, member):
+def test_membership_request_is_retryable_until_slow_voter_acks_new_leader(action, member):
     """Each request depends on node 1, which responds later than node 3."""
     node = SteppedConsensus()
     node.win_election()
@@ -251,7 +251,7 @@ def test_new_leader_waits_for_slow_voter_before_rejecting(action, member):
 
 
 @pytest.mark.parametrize(("action", "member"), [("remove", "1"), ("transfer", "3")])
-def test_voter_silent_for_election_timeout_causes_rejection(action, member):
+def test_membership_request_that_needs_a_silent_voter_is_rejected(action, member):
     node = SteppedConsensus()
     node.win_election()
     acknowledge_log(node, 1)
@@ -259,7 +259,7 @@ def test_voter_silent_for_election_timeout_causes_rejection(action, member):
     assert request_change(node, action, member) == Rejected.code
 
 
-def test_transfer_to_learner_is_rejected_after_first_acks():
+def test_leadership_transfer_to_learner_is_rejected():
     node = SteppedConsensus()
     node.win_election()
     acknowledge_log(node, 1, 3)
@@ -267,7 +267,7 @@ def test_transfer_to_learner_is_rejected_after_first_acks():
     assert request_change(node, "transfer", "3") == Rejected.code
 
 
-def test_request_to_removed_leader_is_retryable():
+def test_membership_request_to_removed_leader_is_retryable():
     """The removal is reported as complete while that leader still transfers leadership."""
     node = SteppedConsensus()
     node.win_election()
@@ -279,7 +279,7 @@ def test_request_to_removed_leader_is_retryable():
     assert request_change(node, "transfer", other) == NoLeader.code
 
 
-def test_change_during_another_change_is_rejected():
+def test_concurrent_membership_change_is_rejected():
     node = SteppedConsensus()
     node.win_election()
     acknowledge_log(node, 1, 3)
@@ -287,16 +287,16 @@ def test_change_during_another_change_is_rejected():
     assert request_change(node, "demote", "3") == MembersChanging.code
 
 
-def test_new_leader_delays_joining_node_without_warning(caplog):
+def test_new_leader_delays_joining_node_and_logs_no_warning(caplog):
     node, new_member = SteppedConsensus(), MEMBERS[3]
     node.win_election()
     node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, ()))
     acknowledge_log(node, 4)
-    node.advance_as_leader(CHECK_INTERVAL_MS, match=0)
+    node.advance_as_leader(CATCH_UP_CHECK_INTERVAL_MS, match=0)
     assert new_member.raft_addr not in member_addresses(node)
     assert "cannot join" not in caplog.text
     acknowledge_log(node, 1)
-    node.advance_as_leader(CHECK_INTERVAL_MS, match=2)
+    node.advance_as_leader(CATCH_UP_CHECK_INTERVAL_MS, match=2)
     assert new_member.raft_addr in member_addresses(node)
 
 
@@ -319,7 +319,7 @@ def test_new_leader_does_not_replace_member_before_its_first_ack():
     acknowledge_log(node, 3)
     node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, (1,)))
     acknowledge_log(node, 4)
-    node.advance(CHECK_INTERVAL_MS)
+    node.advance(CATCH_UP_CHECK_INTERVAL_MS)
     assert new_member.raft_addr not in member_addresses(node)
 
 

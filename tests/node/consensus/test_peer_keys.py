@@ -14,7 +14,7 @@ from wire_samples import PEER
 
 from danube_raft.config import Config
 from danube_raft.node.consensus.discovery import PROBE_INTERVAL_MS
-from danube_raft.node.consensus.known_nodes import TERM_STEP_MAX
+from danube_raft.node.consensus.known_nodes import TERM_JUMP_MAX
 from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
@@ -149,7 +149,7 @@ def test_raft_port_rejects_unknown_keys_and_access_keys(port, keys, tmp_path):
     assert rejection_count(port.node) == 0
 
 
-def test_cluster_key_permits_only_probes(port, keys):
+def test_cluster_key_without_node_key_permits_only_discovery_probes(port, keys):
     client = port.connect(derive_secret(keys.cluster.secret, JOINING_LABEL))
     port.send(client, 3, NODE_INFO_REQUEST)
     port.pump(lambda: client.poll(0))
@@ -192,7 +192,7 @@ def test_message_with_forged_sender_is_rejected(node, message):
 
 def test_huge_term_jump_is_rejected(node):
     """A term near the limit would be persisted, and no later term would be available."""
-    node.receive_from_peer(3, peer.RequestVote(9, 2, False), term=1 + TERM_STEP_MAX + 1)
+    node.receive_from_peer(3, peer.RequestVote(9, 2, False), term=1 + TERM_JUMP_MAX + 1)
     assert rejection_count(node) == 1
     assert node.handler.report(node.now)["term"] == 1
 
@@ -315,7 +315,7 @@ def test_unconfirmed_address_is_used_only_without_leader(node):
     assert link_address(node, 3) == new_address, "the member has reported the address itself"
 
 
-def test_reply_from_configured_address_reverts_false_move(node):
+def test_reply_from_configured_address_reverts_unconfirmed_address_change(node):
     """The member requests votes, so it is not silent, but that does not validate the address used for it."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
@@ -334,7 +334,7 @@ def test_new_leader_reverts_unconfirmed_addresses(node):
     assert link_address(node, 3) == KEYED_MEMBERS[2].raft_addr
 
 
-def test_leader_move_is_reverted_by_reply_from_old_address(node):
+def test_leader_address_change_is_reverted_by_reply_from_old_address(node):
     """If the leader has moved, this node receives the entry with the new address only by replying to that address."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
@@ -354,7 +354,7 @@ def test_leader_move_is_reverted_by_reply_from_old_address(node):
     assert link_address(node, 3) == configured_address
 
 
-def test_only_members_can_report_the_configuration(node):
+def test_configuration_in_probe_reply_is_trusted_only_from_members(node):
     full_configuration = pack_configuration(Configuration(KEYED_MEMBERS))
     for address in ("127.0.0.1:98", KEYED_MEMBERS[0].raft_addr):
         info = peer.NodeInfo(

@@ -20,7 +20,7 @@ from stepped_consensus import (
 
 from danube_raft.errors import Corrupt
 from danube_raft.node.consensus.handler import APPLY_DELAY_MS
-from danube_raft.node.consensus.snapshot_coordinator import REQUEST_INTERVAL_MS
+from danube_raft.node.consensus.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
 from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
@@ -56,7 +56,7 @@ def stateless_follower():
 def test_stateless_node_requests_snapshot_repeatedly():
     """The snapshot must reach this log's purged index."""
     node = stateless_follower()
-    node.now += REQUEST_INTERVAL_MS - 1
+    node.now += SNAPSHOT_REQUEST_INTERVAL_MS - 1
     node.tick()
     assert take_snapshot_requests(node) == []
     assert node.handler.next_timer() == node.now + 1
@@ -102,12 +102,12 @@ def test_stateless_node_loads_snapshot_and_replays_log():
     node.receive_from_peer(1, chunk(15))
     assert node.pop_sent(local.StageChunk) == []
     assert node.pop_peer_messages(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
-    node.now += REQUEST_INTERVAL_MS
+    node.now += SNAPSHOT_REQUEST_INTERVAL_MS
     node.tick()
     assert take_snapshot_requests(node) == []
 
 
-def test_stateless_node_ignores_snapshot_before_its_log():
+def test_stateless_node_ignores_snapshot_older_than_its_log_start():
     node = stateless_follower()
     node.receive_from_peer(1, chunk(9))
     assert node.pop_sent(local.StageChunk) == []
@@ -132,7 +132,7 @@ def test_node_with_state_ignores_committed_snapshot():
 def test_read_only_stateless_node_requests_no_snapshot():
     node = stateless_node(read_only=True)
     node.follow(1)
-    node.now += REQUEST_INTERVAL_MS
+    node.now += SNAPSHOT_REQUEST_INTERVAL_MS
     node.tick()
     assert take_snapshot_requests(node) == []
     assert node.handler.next_timer() > node.now, "the process busy-loops"
@@ -155,7 +155,7 @@ def make_leader(snapshots=(10, 15)):
     return node
 
 
-def test_leader_sends_snapshot_reaching_requested_index():
+def test_leader_sends_snapshot_that_covers_requested_index():
     node = leader_with_purged_log()
     assert [to for to, _ in complete_chunk_reads(node)] == [3]
     node.sent.clear()
@@ -168,30 +168,30 @@ def test_leader_takes_snapshot_if_none_is_recent_enough():
     node = make_leader()
     node.receive_from_peer(1, peer.AskSnapshot(18))
     assert node.pop_sent(local.RequestSnapshot) == [local.RequestSnapshot(18)]
-    assert 1 not in node.handler._snapshots._sender._transfers
+    assert 1 not in node.handler._snapshot_coordinator._sender._transfers
     node.receive(KV, snapshot_done(20))
     node.sent.clear()
     node.receive_from_peer(1, peer.AskSnapshot(18))
     assert node.pop_sent(local.RequestSnapshot) == []
     node.advance_as_leader(100)
-    assert 1 in node.handler._snapshots._sender._transfers
+    assert 1 in node.handler._snapshot_coordinator._sender._transfers
 
 
-def test_transfer_stops_when_request_expires():
+def test_snapshot_transfer_stops_when_peer_request_expires():
     node = make_leader()
     node.receive_from_peer(1, peer.AskSnapshot(12))
-    sender = node.handler._snapshots._sender
+    sender = node.handler._snapshot_coordinator._sender
     assert 1 in sender._transfers
     node.advance_as_leader(REQUEST_TTL_MS + 100)
     assert 1 not in sender._transfers
 
 
-def test_transfer_stops_when_peer_has_loaded_snapshot():
+def test_snapshot_transfer_stops_when_peer_has_loaded_snapshot():
     node = make_leader()
     node.receive_from_peer(1, peer.AskSnapshot(12))
     node.receive_from_peer(1, peer.SnapshotChunkReply(15, 2, 250, True))
     node.tick()
-    assert 1 not in node.handler._snapshots._sender._transfers
+    assert 1 not in node.handler._snapshot_coordinator._sender._transfers
 
 
 def test_follower_ignores_snapshot_request():

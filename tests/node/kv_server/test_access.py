@@ -22,7 +22,7 @@ from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.permissions import PathSet
 from danube_raft.node.handler import KV
-from danube_raft.node.system.logs import LINES_MAX, WINDOW_MS
+from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.wire import local, permissions
 from danube_raft.wire.client import needs_serial, operation_kind, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE
@@ -315,17 +315,17 @@ def test_denials_are_counted_and_logged_at_limited_rate(node, caplog):
         for request_id in range(100):
             node.send("put", request_id, "/a\nforged", b"canary", key=key)
         node.tick()
-        node.advance(WINDOW_MS)
+        node.advance(RATE_LIMIT_WINDOW_MS)
         node.send_and_run("put", 100, "/a", b"canary", key="s" * 40)
-        node.advance(WINDOW_MS)
+        node.advance(RATE_LIMIT_WINDOW_MS)
     assert node.counters["permission_denied"] == 100
     assert node.counters["unauthenticated"] == 1
     lines = [record.getMessage() for record in caplog.records]
-    assert len(lines) == LINES_MAX + 2
+    assert len(lines) == LINES_PER_WINDOW_MAX + 2
     assert (
         lines[0] == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
     )
-    assert lines[LINES_MAX] == f"denied access for {100 - LINES_MAX} more requests"
+    assert lines[LINES_PER_WINDOW_MAX] == f"denied access for {100 - LINES_PER_WINDOW_MAX} more requests"
     assert "canary" not in caplog.text
 
 

@@ -10,8 +10,8 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.log_writer.handler import GROUPS_PER_CREDIT, LogWriter
-from danube_raft.node.log_writer.snapshot_io import IDLE_MS, SnapshotIo
+from danube_raft.node.log_writer.handler import WRITE_GROUPS_PER_WINDOW, LogWriter
+from danube_raft.node.log_writer.snapshot_io import READER_IDLE_TIMEOUT_MS, SnapshotIo
 from danube_raft.storage.durable_mark import DurableMark
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, HardState
@@ -106,7 +106,7 @@ def test_log_writer_is_ready_after_recovery(log):
     assert writer.ready
 
 
-def test_first_message_reports_recovered_log(log):
+def test_log_writer_first_sends_the_recovered_log_state(log):
     writer = start_writer(log)
     configuration = entry(3, 2, b"conf")._replace(kind=KIND_CONFIGURATION)
     run_iteration(
@@ -165,17 +165,17 @@ def test_queued_writes_share_one_fsync_and_one_ack(log):
     assert run_iteration(writer) == []
 
 
-def test_commit_index_between_writes_costs_no_fsync(log):
+def test_commit_index_between_writes_causes_no_extra_fsync(log):
     """A commit index arrives with every heartbeat, so a disk with a slower fsync would never catch up."""
     writer = start_writer(log)
     jobs = FIRST_WRITE, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
     assert run_iteration(writer, *jobs) == [Durable(3)]
     assert log.groups == [[1, 2, 3]]
     run_iteration(writer, now=writer.next_timer())
-    assert writer._mark.commit_index == 2
+    assert writer._mark_keeper.commit_index == 2
 
 
-def test_receive_defers_write_until_tick(log):
+def test_log_writer_defers_received_write_until_tick(log):
     writer = start_writer(log)
     writer.receive(CONSENSUS, FIRST_WRITE, 1)
     assert log.groups == []
@@ -184,7 +184,7 @@ def test_receive_defers_write_until_tick(log):
 
 def test_write_group_is_limited_in_bytes(log):
     """One group per iteration, so that its ack is sent while the next group is written."""
-    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
     half = bytes(MIB // 2)
     writes = [write(1, entry(1, payload=half), hard_state=HardState(1, 5))]
     writes += [write(seq, entry(seq, payload=half)) for seq in range(2, 6)]
@@ -197,7 +197,7 @@ def test_write_group_is_limited_in_bytes(log):
 
 
 def test_oversized_write_gets_its_own_group(log):
-    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
     big_write = write(1, entry(1, payload=bytes(3 * MIB)), hard_state=HardState(1, 5))
     assert run_iteration(writer, big_write, write(2, entry(2))) == [Durable(1)]
     assert run_iteration(writer) == [Durable(2)]
@@ -238,13 +238,13 @@ def test_read_outside_log_returns_empty_chunk(log):
 
 
 def test_reads_per_iteration_are_limited_in_bytes(log):
-    writer = start_writer(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
     run_iteration(writer, write(1, entry(1, payload=bytes(MIB)), hard_state=HardState(1, 5)))
     assert len(run_iteration(writer, *[ReadLog(1, 1, MAX_BYTES)] * 3)) == 1
     assert writer.next_timer() != NEVER
 
 
-def test_install_is_ordered_with_writes(log):
+def test_snapshot_install_is_ordered_with_log_writes(log):
     writer = start_writer(log)
     messages = (FIRST_WRITE, InstallPoint(2, 10, 1, CHAIN, 0, b""), write(3, entry(11)), ReadLog(1, 20, MAX_BYTES))
     assert run_iteration(writer, *messages, ReadLog(11, 20, MAX_BYTES)) == [
@@ -280,7 +280,7 @@ def test_failed_write_is_never_acknowledged(log, failure_point):
     assert writer.outbox == []
 
 
-def test_failed_install_is_never_acknowledged(log):
+def test_failed_snapshot_install_is_never_acknowledged(log):
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE)
     log.database.fail_next_write()
@@ -311,7 +311,7 @@ def read_mark(log):
     return log.mark.read_mark()
 
 
-def test_ack_waits_until_term_and_vote_are_in_the_mark(log):
+def test_write_ack_waits_until_term_and_vote_are_in_durable_mark(log):
     """Otherwise a node whose log lost them could vote twice in one term."""
     writer = start_writer(log)
     writer.receive(CONSENSUS, write(1, hard_state=HardState(3, 2)), 1_001)
@@ -322,7 +322,7 @@ def test_ack_waits_until_term_and_vote_are_in_the_mark(log):
     assert log.database.unsynced == 0, "the write is in the log, but was not acknowledged"
 
 
-def test_mark_is_written_once_per_interval(log):
+def test_durable_mark_is_written_once_per_interval(log):
     """Each write of the mark is an fsync that a put may have to wait for."""
     writer = start_writer(log, Config(mark_interval_ms=50))
     run_iteration(writer, FIRST_WRITE)
@@ -337,7 +337,7 @@ def test_mark_is_written_once_per_interval(log):
     assert writer.next_timer() == NEVER
 
 
-def test_ack_is_sent_before_the_mark_advances(log):
+def test_write_ack_is_sent_before_durable_mark_advances(log):
     """An isolated put does not wait for a second fsync."""
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, now=2_000)
@@ -369,7 +369,7 @@ def test_lost_log_fails_start_until_node_has_new_id(log):
     assert read_mark(log) == DurableMark(hard_state=HardState(4, 2), node_id=2, cluster_id=CLUSTER)
 
 
-def test_read_only_log_writer_checks_but_never_writes_mark(log):
+def test_read_only_log_writer_checks_but_never_writes_durable_mark(log):
     """The write would fail and stop the node again. Data loss must still be detected."""
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, write(2, entry(2)))
@@ -392,7 +392,7 @@ def test_read_only_log_writer_rejects_writes(log):
         writer.receive(CONSENSUS, write(1, entry(1)), 1_001)
 
 
-def test_mark_advances_immediately_on_install_and_purge(log):
+def test_durable_mark_advances_immediately_on_snapshot_install_and_purge(log):
     """A mark that points outside the remaining log could not be compared with anything."""
     writer = start_writer(log)
     run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)))
@@ -405,7 +405,7 @@ def test_mark_advances_immediately_on_install_and_purge(log):
 # ---------------------------------------------------------------- points and snapshots
 
 
-def test_get_chain_returns_chain_at_index(log):
+def test_get_chain_returns_log_hash_chain_at_index(log):
     writer = start_writer(log)
     run_iteration(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
     assert run_iteration(writer, GetChain(2)) == [Chain(*log.position_at(2))]
@@ -420,7 +420,7 @@ def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
     assert log.mark.read_mark().commit_index == 2
 
 
-def test_snapshot_of_another_history_raises_history_conflict(log):
+def test_snapshot_of_diverged_log_raises_history_conflict(log):
     """RaftStateLost would make the node take a new ID, and then follow that leader."""
     writer = start_writer(log)
     run_iteration(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
@@ -479,11 +479,13 @@ def test_open_snapshot_stays_readable_after_deletion(log, source, in_memory):
     run_iteration(writer, ReadChunk(9, 1, 0, 20), now=1_000)
     store.delete_before(source[1]._replace(term=2))
     assert store.list_snapshots().candidates == []
-    for now in (5_000, 1_000 + IDLE_MS, 2 * IDLE_MS):
+    for now in (5_000, 1_000 + READER_IDLE_TIMEOUT_MS, 2 * READER_IDLE_TIMEOUT_MS):
         assert Chunk(9, 1, 20, content[20:]) in run_iteration(writer, ReadChunk(9, 1, 20, 1 << 20), now=now)
         last = now
-    run_iteration(writer, now=last + IDLE_MS)
-    assert Chunk(9, 1, 20, b"") in run_iteration(writer, ReadChunk(9, 1, 20, 1 << 20), now=last + IDLE_MS)
+    run_iteration(writer, now=last + READER_IDLE_TIMEOUT_MS)
+    assert Chunk(9, 1, 20, b"") in run_iteration(
+        writer, ReadChunk(9, 1, 20, 1 << 20), now=last + READER_IDLE_TIMEOUT_MS
+    )
 
 
 def test_chunks_are_assembled_in_order_into_snapshot(log, source, tmp_path):
@@ -543,7 +545,7 @@ def test_newer_snapshot_discards_partial_one(log, source, tmp_path):
     assert file_names(store)[0].startswith(newer.name)
 
 
-def test_disk_failure_while_staging_raises(log, source, tmp_path):
+def test_disk_failure_while_writing_received_snapshot_raises(log, source, tmp_path):
     _, meta, content = source
     writer = start_writer(log, snapshots=SnapshotDir(tmp_path / "nowhere", CLUSTER))
     with pytest.raises(DiskFailed):

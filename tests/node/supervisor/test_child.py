@@ -110,7 +110,7 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("script", [EXIT_0_SCRIPT, KILL_SCRIPT])
 @pytest.mark.parametrize("exits_before_wait", [False, True], ids=["during the wait", "before the wait"])
-def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_before_wait):
+def test_child_exit_wakes_the_supervisor_immediately(fakes, supervisor, script, exits_before_wait):
     """Exit detection uses no system call that some kernels, sandboxes or Python builds lack."""
     fakes.add("log-writer", KEEP_RUNNING_SCRIPT, None)
     child = fakes.add("kv-server", f"read line; {script}", None)
@@ -124,7 +124,7 @@ def test_child_exit_ends_the_wait_immediately(fakes, supervisor, script, exits_b
     supervisor._children.clear()
 
 
-def test_clean_exit_counts_as_root_cause(fakes):
+def test_clean_child_exit_counts_as_root_cause_of_restart(fakes):
     fakes.add("consensus", KEEP_RUNNING_SCRIPT, None)
     child = fakes.add("kv-server", EXIT_0_SCRIPT, None)
     child.process.wait()

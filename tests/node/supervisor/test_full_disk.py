@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from danube_raft.config import Config
 from danube_raft.node.supervisor.restarts import (
-    FULL_AGAIN_WINDOW_MS,
+    DISK_FULL_AGAIN_WINDOW_MS,
     NO_SPACE_RETRY_MS,
     READ_ONLY_HOLD_MAX_MS,
     READ_ONLY_HOLD_MS,
@@ -25,12 +25,12 @@ def read_only_ms(disk, now):
     return duration_ms
 
 
-def test_ballast_exists_only_while_writable(tmp_path):
+def test_ballast_file_exists_only_while_node_is_writable(tmp_path):
     disk = FullDisk(CONFIG, tmp_path)
-    disk.prepare()
+    disk.allocate_ballast()
     assert (tmp_path / "ballast").exists()
     assert disk.enter_read_only(10) == 0
-    disk.prepare()
+    disk.allocate_ballast()
     assert not (tmp_path / "ballast").exists()
     assert disk.read_only
 
@@ -57,7 +57,7 @@ def test_repeatedly_full_disk_backs_off_exponentially(tmp_path):
     durations_ms = []
     for _ in range(12):
         durations_ms.append(read_only_ms(disk, now))
-        now += durations_ms[-1] + FULL_AGAIN_WINDOW_MS - 1
+        now += durations_ms[-1] + DISK_FULL_AGAIN_WINDOW_MS - 1
     assert durations_ms[:4] == [0, READ_ONLY_HOLD_MS, 2 * READ_ONLY_HOLD_MS, 4 * READ_ONLY_HOLD_MS]
     assert durations_ms[-2:] == [READ_ONLY_HOLD_MAX_MS, READ_ONLY_HOLD_MAX_MS]
 
@@ -67,4 +67,4 @@ def test_read_only_backoff_resets_after_stable_period(tmp_path):
     now = 10
     for _ in range(3):
         now += read_only_ms(disk, now)
-    assert read_only_ms(disk, now + FULL_AGAIN_WINDOW_MS) == 0
+    assert read_only_ms(disk, now + DISK_FULL_AGAIN_WINDOW_MS) == 0

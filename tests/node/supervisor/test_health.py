@@ -302,7 +302,7 @@ def test_idle_connections_cannot_block_probes(http, monkeypatch):
 
 
 @pytest.mark.parametrize("health_open", [False, True])
-def test_remote_hosts_see_reasons_only_with_health_open(node, loopback, health_open):
+def test_remote_hosts_see_unready_reasons_only_if_health_open_is_set(node, loopback, health_open):
     http = HttpFixture(node, loopback, "0.0.0.0", health_open=health_open)
     try:
         http.view.record_exit("host7 broke")

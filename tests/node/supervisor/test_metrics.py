@@ -9,7 +9,7 @@ from stepped_node import SteppedNode
 from danube_raft import __version__
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
-from danube_raft.node.histogram import BOUNDS_S, Histogram
+from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor.etcd_metrics import ALIASES
 from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
 from danube_raft.node.supervisor.view import NodeView, ProcessView
@@ -76,14 +76,14 @@ def test_known_metric_names_are_exported(monitored):
     ("process", "report"),
     [(LOG, LogStatus), (CONSENSUS, ConsensusStatus), (KV, KvStatus), (ETCD, EtcdStatus)],
 )
-def test_metric_tables_name_only_declared_keys(process, report):
+def test_every_metric_name_is_a_declared_status_report_key(process, report):
     """mypy does not check these names, and the collector skips a key that a report lacks."""
     names = {name for table in (GAUGES, COUNTERS, HISTOGRAMS) for name in table.get(process, ())}
     assert names
     assert names - report.__annotations__.keys() == set()
 
 
-def test_full_reports_export_every_metric_and_alias():
+def test_complete_status_reports_export_every_metric_and_etcd_alias():
     names = {item.name.removesuffix("_total") for item in list_declared_metrics()}
     tables = [texts for table in (GAUGES, COUNTERS, HISTOGRAMS) for texts in table.values()]
     assert {f"danube_raft_{name}" for texts in tables for name in texts} - names == set()
@@ -193,7 +193,7 @@ def test_leader_exports_lag_of_each_peer(monitored):
 
 def test_histogram_bucket_bounds_are_inclusive():
     histogram = Histogram()
-    for seconds in (0.0, BOUNDS_S[0], BOUNDS_S[0] + 1e-9, BOUNDS_S[-1], BOUNDS_S[-1] + 1):
+    for seconds in (0.0, BUCKET_BOUNDS_S[0], BUCKET_BOUNDS_S[0] + 1e-9, BUCKET_BOUNDS_S[-1], BUCKET_BOUNDS_S[-1] + 1):
         histogram.observe(round(seconds * 1e9))
     report = histogram.report()
     assert (report["counts"][0], report["counts"][1], report["counts"][-2], report["counts"][-1]) == (
@@ -203,10 +203,10 @@ def test_histogram_bucket_bounds_are_inclusive():
         1,
     )
     assert sum(report["counts"]) == 5
-    assert report["sum_s"] == pytest.approx(2 * BOUNDS_S[0] + 2 * BOUNDS_S[-1] + 1, rel=1e-6)
+    assert report["sum_s"] == pytest.approx(2 * BUCKET_BOUNDS_S[0] + 2 * BUCKET_BOUNDS_S[-1] + 1, rel=1e-6)
 
 
-def test_snapshot_child_has_its_own_memory_metric(monitored):
+def test_forked_snapshot_process_has_its_own_memory_metric(monitored):
     """The forked process shares most of that memory with the kv-server, and exits when the snapshot is done."""
     resident = "process_resident_memory_bytes"
     monitored.publish_reports()

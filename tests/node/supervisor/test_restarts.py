@@ -23,10 +23,10 @@ from danube_raft.node.supervisor.restarts import (
     NO_SPACE_RETRY_MS,
     RESTART_DELAY_MAX_MS,
     RESTART_DELAY_MS,
-    SPACE_AVAILABLE,
-    STABLE_MS,
-    UNREADY_FAILURES_MAX,
-    UNREADY_STABLE_MS,
+    SPACE_AVAILABLE_REASON,
+    STABLE_UNREADY_UPTIME_MS,
+    STABLE_UPTIME_MS,
+    STARTUP_FAILURES_MAX,
     BootOutcome,
     FullDisk,
     RestartPolicy,
@@ -71,7 +71,7 @@ def test_spawn_failure_stops_only_node_that_never_served():
 
 def test_restart_delay_doubles_until_crash_loop():
     policy = make_policy(Config())
-    delays = [policy.next_delay_ms(boot_outcome(1_000 * n)) for n in range(1, UNREADY_FAILURES_MAX + 1)]
+    delays = [policy.next_delay_ms(boot_outcome(1_000 * n)) for n in range(1, STARTUP_FAILURES_MAX + 1)]
     assert delays[:4] == [0, 50, 100, 200]
     assert delays == sorted(delays)
     assert delays[-1] == RESTART_DELAY_MAX_MS
@@ -104,8 +104,8 @@ class CrashingNode:
         return result
 
 
-@pytest.mark.parametrize("life_ms", [1, 2_000, 20_000, STABLE_MS])
-@pytest.mark.parametrize("start_ms", [1_000, 2 * STABLE_MS])
+@pytest.mark.parametrize("life_ms", [1, 2_000, 20_000, STABLE_UPTIME_MS])
+@pytest.mark.parametrize("start_ms", [1_000, 2 * STABLE_UPTIME_MS])
 def test_failures_soon_after_ready_are_a_crash_loop(life_ms, start_ms):
     """Startup time does not count, because a long start does not show that the node works."""
     node = CrashingNode(life_ms, start_ms)
@@ -116,15 +116,15 @@ def test_failures_soon_after_ready_are_a_crash_loop(life_ms, start_ms):
         node.delays(1)
 
 
-@pytest.mark.parametrize("life_ms", [STABLE_MS + 1, 10 * STABLE_MS])
+@pytest.mark.parametrize("life_ms", [STABLE_UPTIME_MS + 1, 10 * STABLE_UPTIME_MS])
 def test_slow_failures_before_ready_are_a_crash_loop(life_ms):
     """This happens on a slow file system where every start fails."""
     policy = make_policy(Config())
-    for n in range(UNREADY_FAILURES_MAX):
+    for n in range(STARTUP_FAILURES_MAX):
         policy.next_delay_ms(boot_outcome((n + 1) * life_ms, started_at=n * life_ms))
     with pytest.raises(CrashLoop, match="11 times in a row before becoming ready"):
         policy.next_delay_ms(
-            boot_outcome((UNREADY_FAILURES_MAX + 1) * life_ms, started_at=UNREADY_FAILURES_MAX * life_ms)
+            boot_outcome((STARTUP_FAILURES_MAX + 1) * life_ms, started_at=STARTUP_FAILURES_MAX * life_ms)
         )
 
 
@@ -141,14 +141,14 @@ def test_forty_kills_after_ready_are_no_crash_loop():
 
 
 def test_kills_minutes_apart_always_restart_immediately():
-    assert CrashingNode(STABLE_MS + 1).delays(FAILURES_MAX * 4) == [0] * (FAILURES_MAX * 4)
+    assert CrashingNode(STABLE_UPTIME_MS + 1).delays(FAILURES_MAX * 4) == [0] * (FAILURES_MAX * 4)
 
 
 def test_becoming_ready_does_not_reset_total_failure_count():
     """The total failure count keeps growing until it reaches the crash loop limit."""
     policy = make_policy(Config())
     for n in range(1, FAILURES_MAX + 1):
-        policy.next_delay_ms(boot_outcome(1_000 * n, ready_at=1_000 * n - 1 if n % UNREADY_FAILURES_MAX == 0 else 0))
+        policy.next_delay_ms(boot_outcome(1_000 * n, ready_at=1_000 * n - 1 if n % STARTUP_FAILURES_MAX == 0 else 0))
     with pytest.raises(CrashLoop, match="51 times"):
         policy.next_delay_ms(boot_outcome(60_000))
 
@@ -156,19 +156,19 @@ def test_becoming_ready_does_not_reset_total_failure_count():
 @pytest.mark.parametrize(
     "stable_outcome",
     [
-        boot_outcome(DAY_MS, ready_at=DAY_MS - STABLE_MS - 1),
-        boot_outcome(DAY_MS, started_at=DAY_MS - UNREADY_STABLE_MS - 1),
+        boot_outcome(DAY_MS, ready_at=DAY_MS - STABLE_UPTIME_MS - 1),
+        boot_outcome(DAY_MS, started_at=DAY_MS - STABLE_UNREADY_UPTIME_MS - 1),
     ],
     ids=["ready", "never ready"],
 )
-def test_stable_boot_resets_failure_count(stable_outcome):
+def test_long_uptime_resets_restart_failure_count(stable_outcome):
     """A node without a quorum is never ready, and its failures may be hours apart."""
     policy = make_policy(Config())
-    for n in range(1, UNREADY_FAILURES_MAX + 1):
+    for n in range(1, STARTUP_FAILURES_MAX + 1):
         policy.next_delay_ms(boot_outcome(1_000 * n))
     assert policy.next_delay_ms(stable_outcome) == 0
     assert policy.failures == 1
-    for n in range(1, UNREADY_FAILURES_MAX):
+    for n in range(1, STARTUP_FAILURES_MAX):
         policy.next_delay_ms(boot_outcome(DAY_MS + 1_000 * n))
 
 
@@ -189,7 +189,7 @@ def test_disk_failure_after_stable_period_restarts():
         policy.next_delay_ms(boot_outcome(10_000 + 2 * DISK_STABLE_MS - 1, DiskFailed("EIO"), ready_at=11_000))
 
 
-def test_other_failures_do_not_reset_disk_failure():
+def test_second_disk_failure_is_fatal_despite_other_failure_in_between():
     policy = make_policy(Config())
     policy.next_delay_ms(boot_outcome(10_000, DiskFailed("EIO")))
     policy.next_delay_ms(boot_outcome(20_000))
@@ -197,20 +197,20 @@ def test_other_failures_do_not_reset_disk_failure():
         policy.next_delay_ms(boot_outcome(30_000, DiskFailed("EIO")))
 
 
-def test_lost_state_restarts_immediately():
+def test_state_lost_error_restarts_node_immediately():
     policy = make_policy(Config())
     assert policy.next_delay_ms(boot_outcome(10_000, StateLost("it is wrong"))) == 0
 
 
-def test_new_node_id_does_not_count_as_failure():
+def test_restart_with_new_node_id_does_not_count_as_failure():
     """This holds at any time and frequency, because the data directory enforces its own limit."""
     policy = make_policy(Config())
-    for number in range(UNREADY_FAILURES_MAX * 2):
+    for number in range(STARTUP_FAILURES_MAX * 2):
         assert policy.next_delay_ms(boot_outcome(10_000 + number, RaftStateLost("the log is gone"))) == 0
     assert policy.failures == 0
 
 
-def test_disk_stable_period_is_configurable():
+def test_disk_stable_ms_sets_window_for_repeated_disk_failures():
     policy = make_policy(replace(Config(), disk_stable_ms=100))
     policy.next_delay_ms(boot_outcome(10_000, DiskFailed("EIO")))
     assert policy.next_delay_ms(boot_outcome(10_100, DiskFailed("EIO"), ready_at=1)) == RESTART_DELAY_MS
@@ -221,11 +221,11 @@ def test_fatal_errors_have_distinct_exit_codes():
     assert len(set(codes)) == len(codes)
 
 
-def test_read_only_switches_do_not_count_as_failures():
+def test_restarts_into_and_out_of_read_only_mode_are_not_failures():
     policy = make_policy(Config())
-    for now in range(UNREADY_FAILURES_MAX * 2):
+    for now in range(STARTUP_FAILURES_MAX * 2):
         assert policy.next_delay_ms(boot_outcome(now, DiskFull("no space"))) == 0
-        assert policy.next_delay_ms(replace(boot_outcome(now), reason=SPACE_AVAILABLE)) == 0
+        assert policy.next_delay_ms(replace(boot_outcome(now), reason=SPACE_AVAILABLE_REASON)) == 0
     assert policy.failures == 0
 
 

@@ -58,7 +58,7 @@ def test_ready_notification_waits_for_etcd_port(tmp_path, systemd):
             socket.create_connection(address).close()
 
 
-def test_level_1_node_is_ready_without_etcd_port(tmp_path, systemd):
+def test_node_at_feature_level_1_is_ready_without_etcd_port(tmp_path, systemd):
     """A rolling upgrade would otherwise stop at its first node."""
     (port,) = free_ports(1)
     with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{port}").hold_level_1() as node:
@@ -67,7 +67,7 @@ def test_level_1_node_is_ready_without_etcd_port(tmp_path, systemd):
             assert store.status()["feature_level"] == 1
 
 
-def test_ready_notification_is_retried_after_full_queue(systemd):
+def test_ready_notification_is_retried_if_systemd_queue_is_full(systemd):
     sender = Systemd()
     for now in range(0, 1_000_000, 1_000):
         sender.ping_watchdog(now)

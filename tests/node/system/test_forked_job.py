@@ -192,8 +192,8 @@ def test_signal_kills_child_without_running_parent_handler(waiting_job):
 
 def test_child_exits_when_parent_closes_pipe(waiting_job):
     """This is the fallback: the kernel sends no signal if the parent died before the child requested one."""
-    os.close(waiting_job._to_child)
-    waiting_job._to_child = os.open(os.devnull, os.O_WRONLY)
+    os.close(waiting_job._to_child_fd)
+    waiting_job._to_child_fd = os.open(os.devnull, os.O_WRONLY)
     assert await_snapshot(waiting_job) == JobFailure("the child process exited with status 1")
 
 

@@ -26,7 +26,7 @@ def restore_logging(monkeypatch):
     root.handlers[:], root.propagate, root.level = original
 
 
-def test_text_line_has_time_level_process_and_message(capsys):
+def test_text_log_line_has_time_level_process_and_message(capsys):
     logs.configure(Config(), "kv-server", 7)
     log.info("role=%s", "leader", extra={"fields": {"role": "leader"}})
     line = capsys.readouterr().err

@@ -77,7 +77,7 @@ def test_node_under_nohup_survives_closed_terminal():
         assert await_exit(process) == (0, "stopping: received SIGTERM")
 
 
-def test_sigint_stops_node_despite_inherited_ignore():
+def test_sigint_stops_node_even_if_parent_ignored_the_signal():
     """Shells make such jobs ignore SIGINT."""
     with start_script("alone", ignored=signal.SIGINT) as process:
         process.send_signal(signal.SIGINT)
@@ -91,7 +91,7 @@ def test_sighup_is_ignored_without_terminal():
         assert await_exit(process) == (0, "stopping: received SIGTERM")
 
 
-def test_sigterm_stops_node_despite_inherited_block():
+def test_sigterm_stops_node_even_if_parent_blocked_the_signal():
     """A thread that starts a node often blocks all signals, and the node inherits that."""
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     try:

@@ -151,7 +151,7 @@ def test_unknown_keys_are_rejected(server, keys, tmp_path):
 @pytest.mark.parametrize(
     ("rejection_status", "is_temporary"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)]
 )
-def test_rejection_log_marks_temporary_errors_as_normal(keys, caplog, rejection_status, is_temporary):
+def test_log_calls_temporary_connection_rejections_normal_at_startup(keys, caplog, rejection_status, is_temporary):
     caplog.set_level("INFO")
     with closing(GuardedPort(keys, rejection_status=rejection_status)) as server:
         server.connect(keys, secrets.token_bytes(32))
@@ -161,7 +161,7 @@ def test_rejection_log_marks_temporary_errors_as_normal(keys, caplog, rejection_
     assert ("normal while nodes start" in caplog.text) == is_temporary
 
 
-def test_full_port_admits_only_trusted_keys(keys):
+def test_port_at_connection_limit_admits_only_trusted_keys(keys):
     user, admin = secrets.token_bytes(32), secrets.token_bytes(32)
     with closing(GuardedPort(keys, connections_max=1)) as server:
         server.known_keys, server.trusted_keys = {public_key(user)}, {public_key(admin)}
@@ -172,7 +172,7 @@ def test_full_port_admits_only_trusted_keys(keys):
         assert request.public_key == public_key(admin)
 
 
-def test_port_without_cluster_key_is_open_until_full():
+def test_port_without_cluster_key_accepts_all_up_to_connection_limit():
     with closing(GuardedPort(None)) as server:
         server.connect()
         request = server.next_request()
@@ -191,12 +191,12 @@ def test_connection_limit_counts_open_descriptors():
 
 def test_outdated_libzmq_is_rejected(monkeypatch):
     check_libzmq()
-    monkeypatch.setattr(authenticator, "LIBZMQ_MIN", (99, 0, 0))
+    monkeypatch.setattr(authenticator, "LIBZMQ_MIN_VERSION", (99, 0, 0))
     with pytest.raises(Fatal, match="install pyzmq"):
         check_libzmq()
 
 
-def test_descriptor_exhaustion_counts_as_full_port(monkeypatch):
+def test_descriptor_exhaustion_counts_as_reaching_connection_limit(monkeypatch):
     """Connections that are still in their handshake also use descriptors, and can use up all of them."""
     limit = ConnectionLimit(0)
 

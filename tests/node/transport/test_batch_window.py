@@ -32,11 +32,11 @@ def window_after_batch(percent, clients, max_s=0.1):
     [(0, 1_000, 0.1), (25, 1_000, 0.1), (90, 1, 0.1), (90, 1_000, 0)],
     ids=["idle CPUs", "little contention", "one client", "disabled"],
 )
-def test_batch_does_not_wait_unless_contended_and_enabled(percent, clients, max_s):
+def test_batch_waits_only_under_cpu_contention_with_batching_enabled(percent, clients, max_s):
     assert window_after_batch(percent, clients, max_s).target_size == 0
 
 
-def test_wait_grows_with_clients_and_contention():
+def test_batch_wait_grows_with_client_count_and_cpu_contention():
     windows = [window_after_batch(*case) for case in ((50, 3), (50, 30), (80, 30), (80, 3_000))]
     waits = [window.closes_at - 5.0 for window in windows]
     assert 0 < waits[0] < 0.002 < waits[1] < waits[2] < waits[3] == pytest.approx(0.1)
@@ -112,7 +112,7 @@ async def test_batch_is_sent_when_most_clients_have_sent(node):
         assert await node.receive_batch() == ["get"] * 6
 
 
-async def test_pending_polls_do_not_delay_batch(node):
+async def test_pending_long_polls_do_not_delay_request_batch(node):
     with node:
         await node.send_together("leadership_poll", *["watch_poll"] * 10)
         await node.request("get")

@@ -101,7 +101,7 @@ def test_open_connections_are_counted():
                 await_count(1)
 
 
-def test_short_pause_or_empty_queue_keeps_client_connections():
+def test_short_process_pause_or_drained_queue_keeps_client_connections():
     listen_address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         client_port(listen_address) as port,
@@ -144,7 +144,7 @@ with zmq.Context() as context, zmq.Context() as others:
 """
 
 
-def test_disconnected_heartbeat_clients_do_not_abort_node():
+def test_disconnected_zeromq_heartbeat_clients_do_not_crash_node():
     """libzmq 4.3.5 aborts the process that reads their messages, unless the port has dropped its connections before."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     result = subprocess.run(

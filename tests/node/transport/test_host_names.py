@@ -57,7 +57,7 @@ def send_until_received(sender, messages, port):
 
 @pytest.mark.parametrize("kind", ["link", "probe", "seed"])
 @pytest.mark.parametrize("addresses", [[DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
-def test_sender_connects_to_the_responding_address(context, names, listen, kind, addresses):
+def test_sender_connects_to_the_resolved_address_that_responds(context, names, listen, kind, addresses):
     if addresses == ["::1"] and not has_ipv6():
         pytest.skip(NO_IPV6)
     (port_number,) = free_ports(1)
@@ -81,7 +81,7 @@ def test_sender_connects_to_the_responding_address(context, names, listen, kind,
 
 
 @pytest.mark.parametrize("kind", [PeerLinks, ProbeSocket, SeedLink])
-def test_sender_follows_node_to_new_address(context, names, listen, kind):
+def test_sender_reconnects_when_host_name_resolves_to_new_address(context, names, listen, kind):
     """Kubernetes pods behave this way."""
     (port_number,) = free_ports(1)
     address, names.addresses["host1"] = f"host1:{port_number}", [DEAD_HOST]
@@ -141,7 +141,9 @@ def try_listen(listen, address):
 
 @pytest.mark.parametrize("kind", [PeerLinks, SeedLink])
 @pytest.mark.parametrize("interim_addresses", [[DEAD_HOST], []])
-def test_sender_follows_node_whose_old_address_was_reused(context, names, listen, monkeypatch, interim_addresses, kind):
+def test_sender_reconnects_to_node_whose_old_ip_address_was_reused(
+    context, names, listen, monkeypatch, interim_addresses, kind
+):
     """Containers may restart in a different order. For a while, DNS may return the old address or none."""
     monkeypatch.setattr("danube_raft.node.transport.peers.RESOLVE_INTERVAL_S", 0.05)
     (port_number,) = free_ports(1)

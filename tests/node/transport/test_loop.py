@@ -115,7 +115,7 @@ class LoopThread:
         self.supervisor.close()
 
 
-def test_iteration_drains_ticks_once_and_sends_one_frame(context):
+def test_loop_iteration_drains_input_then_ticks_once_and_sends_one_frame(context):
     handler = RecordingHandler()
     loop_thread = LoopThread(context, handler, queued_count=5)
     assert loop_thread.kv.socket.poll(WAIT_MS)
@@ -125,7 +125,7 @@ def test_iteration_drains_ticks_once_and_sends_one_frame(context):
     assert handler.calls[:8] == ["start", "tick", *[f"receive {n}" for n in range(5)], "tick"]
 
 
-def test_ready_is_sent_before_progress(context):
+def test_loop_sends_ready_before_first_progress_report(context):
     loop_thread = LoopThread(context, RecordingHandler())
     assert loop_thread.supervisor.socket.poll(WAIT_MS)
     messages = [*drain(loop_thread.supervisor)]
@@ -133,7 +133,7 @@ def test_ready_is_sent_before_progress(context):
     assert messages[:2] == [local.Ready("consensus", os.getpid()), local.ProgressReport(1)]
 
 
-def test_status_report_accompanies_progress(context):
+def test_loop_sends_status_report_with_progress_report(context):
     loop_thread = LoopThread(context, RecordingHandler())
     assert loop_thread.supervisor.socket.poll(WAIT_MS)
     messages = [*drain(loop_thread.supervisor)]
@@ -154,7 +154,7 @@ def test_supervisor_messages_reach_the_handler(context):
     assert "receive 7" in handler.calls
 
 
-def test_muted_edge_does_not_wake_the_loop(context):
+def test_message_on_muted_socket_does_not_wake_the_loop(context):
     handler = RecordingHandler()
     handler.muted_edge = KV
     loop_thread = LoopThread(context, handler)
@@ -214,7 +214,7 @@ def test_tick_time_is_not_older_than_its_messages(context):
 
 
 @pytest.mark.parametrize(("paused_ms", "at_message"), [(0, 0), (60_000, 0), (60_000, 2)])
-def test_backlog_is_received_before_timers_after_pause(context, paused_ms, at_message):
+def test_backlog_is_received_before_timers_fire_after_process_pause(context, paused_ms, at_message):
     """More messages are pending than one iteration receives.
 
     Without a pause, a due timer need not wait for all of them. The process may also be paused while it is receiving.
@@ -249,7 +249,7 @@ def test_backlog_is_received_before_timers_after_pause(context, paused_ms, at_me
         edge.close()
 
 
-def test_port_is_resumed_before_it_is_read(context):
+def test_port_is_notified_of_process_pause_before_it_is_read(context):
     calls = []
 
     class Port(LocalEdge):
@@ -308,7 +308,7 @@ def test_socket_used_during_long_tick_is_polled_again(context):
     test_edges.close()
 
 
-def test_flood_on_one_edge_does_not_starve_others(context):
+def test_message_flood_on_one_socket_does_not_starve_others(context):
     """Edges are served in the order in which they were given, whatever the order in which they were used.
 
     Each receive exceeds the time budget of an edge, so the edges after the first get one frame each.
@@ -495,7 +495,7 @@ def test_reply_to_closed_connection_is_reported(context):
     port.close()
 
 
-def test_full_queue_drops_all_later_replies_and_reports_it(context):
+def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
     """A later watch frame that arrived without an earlier one would leave an undetected gap."""
     address, counters = free_address(), Counter[str]()
     port = ClientPort(context, Config(client_listen=address, client_queue_max_messages=10), counters)
@@ -612,7 +612,7 @@ def test_link_down_is_reported_for_every_failed_attempt(context):
     ports[1].close()
 
 
-def test_deliberately_closed_link_is_not_reported(context):
+def test_deliberately_closed_link_is_not_reported_as_down(context):
     """A new configuration has another address for the node."""
     address_1, address_2 = free_address(), free_address()
     ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (address_1, address_2)]

@@ -48,7 +48,7 @@ class AbsentNode:
 
 @pytest.fixture
 def address(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(node_link, "SWEEP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_link, "TIMEOUT_SWEEP_INTERVAL_S", 0.01)
     monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 0)
     return f"ipc://{tmp_path_factory.mktemp('link')}/s"
 
@@ -73,8 +73,8 @@ async def test_request_past_deadline_is_not_sent_in_grace_period(address, monkey
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("PENDING_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
-async def test_full_queue_rejects_clients_but_not_own_requests(address, monkeypatch, limit, value):
+@pytest.mark.parametrize(("limit", "value"), [("PENDING_REQUESTS_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
+async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(address, monkeypatch, limit, value):
     monkeypatch.setattr(node_link, limit, value)
     with AbsentNode(address) as node:
         for key in "abc":

@@ -109,7 +109,7 @@ class BootstrapThread:
         self._stop_reader.close()
 
 
-def test_bootstrap_stops_on_request_and_agreement_persists(tmp_path):
+def test_stopped_bootstrap_keeps_its_agreement_to_join_on_disk(tmp_path):
     config_1, _ = make_configs(tmp_path, 2)
     bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=True)
@@ -121,7 +121,7 @@ def test_bootstrap_stops_on_request_and_agreement_persists(tmp_path):
             ensure_cluster(without_seeds, data_dir, ())
 
 
-def test_member_starts_regardless_of_its_seeds(tmp_path):
+def test_existing_member_starts_regardless_of_seed_nodes_setting(tmp_path):
     (config_1,) = make_configs(tmp_path, 1)
     bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=False)

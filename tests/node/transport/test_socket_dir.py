@@ -51,7 +51,7 @@ def test_unsupported_file_system_uses_private_temp_dir(run_dir):
     assert list(run_dir.iterdir()) == []
 
 
-def test_failing_disk_does_not_trigger_temp_dir(run_dir, monkeypatch):
+def test_failing_disk_does_not_move_sockets_to_temp_dir(run_dir, monkeypatch):
     monkeypatch.setattr(UnsupportedSocket, "bind", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOSPC, "")))
     run_dir.rmdir()
     assert socket_dir.choose_socket_dir(run_dir) == str(run_dir)
