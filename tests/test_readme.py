@@ -302,15 +302,18 @@ def test_protocol_page_limits_match_code():
     text = " ".join((ROOT / "docs" / "protocol.md").read_text().split())
     mib = 1 << 20
     for phrase in (
-        f"up to {limits.FRAME_REQUESTS:,} requests",
-        f"{limits.REQUEST_BYTES / mib:g} MiB for a request and {limits.FRAME_BYTES // mib} MiB for a frame",
-        f"a serial that is {limits.SESSION_SERIALS:,} or more above it",
+        f"up to {limits.GUARANTEED_REQUESTS_PER_FRAME:,} requests",
+        (
+            f"{limits.MAX_REQUEST_BYTES / mib:g} MiB for a request and "
+            f"{limits.GUARANTEED_FRAME_BYTES // mib} MiB for a frame"
+        ),
+        f"a serial that is {limits.SESSION_SERIAL_WINDOW:,} or more above it",
         f"strings of 1 to {limits.MAX_KEY_BYTES:,} bytes",
-        f"at least every {limits.WATCH_SILENCE_MS // 1_000} s",
-        f"later than {limits.WRITE_RETRY_MS // 60_000} minutes after its first attempt",
+        f"at least every {limits.MIN_WATCH_IDLE_TIMEOUT_MS // 1_000} s",
+        f"later than {limits.WRITE_RETRY_WINDOW_MS // 60_000} minutes after its first attempt",
         f"until {SESSION_IDLE_TIMEOUT_MS // 60_000} minutes after your last write",
-        f"only {limits.WRITE_SETTLED_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
-        f"more than {limits.MAX_STEPS} conditions",
+        f"only {limits.MAX_WRITE_LIFETIME_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
+        f"more than {limits.MAX_TXN_STEPS} conditions",
         f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",
     ):
         assert phrase in text, phrase

@@ -116,7 +116,7 @@ class Watchers:
         watch_id = reply[R_REQUEST_ID]
         if reply[R_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
-        frame = wire.read_frame(reply[wire.R_RESULT :])
+        frame = wire.read_watch_frame(reply[wire.R_RESULT :])
         if isinstance(frame, wire.ProgressFrame):
             self.open_count += self.revisions[watch_id] == 0
             self.revisions[watch_id] = max(self.revisions[watch_id], frame.revision)

@@ -191,7 +191,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
     from danube_raft.storage.recovered_dir import RecoveredDir
 
     directory = RecoveredDir(config.data_dir)
-    is_already_recovered = directory.acquire_for_recovery(empty=state is not None)
+    is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
     try:
         if not is_already_recovered:
             old_identity = directory.last_known_identity()

@@ -151,7 +151,7 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
     """
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import to_key
-    from danube_raft.wire.limits import MAX_EXPIRED_LEASES
+    from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
 
     from .revision_order import ordering_group, recreate_in_order, split_into_batches
 
@@ -168,8 +168,8 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
     for batch in split_into_batches(recreate_in_order(filter(ordering_group, entries))):
         if new_lease_ids and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
             renewed_at, lease_ids = time.monotonic(), list(new_lease_ids.values())
-            for offset in range(0, len(lease_ids), MAX_EXPIRED_LEASES):
-                store.lease_keep_alive(*lease_ids[offset : offset + MAX_EXPIRED_LEASES])
+            for offset in range(0, len(lease_ids), MAX_LEASES_PER_COMMAND):
+                store.lease_keep_alive(*lease_ids[offset : offset + MAX_LEASES_PER_COMMAND])
         for lease in {change.lease for change in batch if change.lease and change.lease not in new_lease_ids}:
             new_lease_ids[lease] = store.lease_grant(ttl_ms)
         steps = [

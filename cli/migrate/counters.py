@@ -28,16 +28,17 @@ async def _advance_counters_async(settings: Settings, counters: dict[str, int]) 
     import asyncio
 
     from danube_raft.wire.arguments import COUNTERS_PREFIX
-    from danube_raft.wire.limits import MAX_IDS
+    from danube_raft.wire.limits import MAX_IDS_PER_ALLOCATION
 
     async with settings.async_store() as store:
         for name, target_id in counters.items():
             record = await store.get(COUNTERS_PREFIX + name, consistency="linearizable")
             current_id = 0 if record is None else int(record.raw or 0)
             while current_id < target_id:
-                batch_end = min(target_id, current_id + REQUESTS_IN_FLIGHT * MAX_IDS)
+                batch_end = min(target_id, current_id + REQUESTS_IN_FLIGHT * MAX_IDS_PER_ALLOCATION)
                 block_sizes = [
-                    min(MAX_IDS, batch_end - block_start) for block_start in range(current_id, batch_end, MAX_IDS)
+                    min(MAX_IDS_PER_ALLOCATION, batch_end - block_start)
+                    for block_start in range(current_id, batch_end, MAX_IDS_PER_ALLOCATION)
                 ]
                 await asyncio.gather(*(store.allocate_monotonic_id(name, block_size) for block_size in block_sizes))
                 current_id = batch_end

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from danube_raft.client.transaction import Key
 from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire.byte_key import key_bytes, to_key
-from danube_raft.wire.limits import MAX_STEPS
+from danube_raft.wire.limits import MAX_TXN_STEPS
 
 from ..output import format_key
 from .dump_format import rejection_reason
@@ -127,13 +127,13 @@ class KeyCopy:
                 stale_keys.append(record.key)
             else:
                 self._preexisting_keys.add(key)
-        for offset in range(0, len(stale_keys), MAX_STEPS - 1):
-            self._import_record.commit([Key(key).delete() for key in stale_keys[offset : offset + MAX_STEPS - 1]])
+        for offset in range(0, len(stale_keys), MAX_TXN_STEPS - 1):
+            self._import_record.commit([Key(key).delete() for key in stale_keys[offset : offset + MAX_TXN_STEPS - 1]])
 
     def _write_changes(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
         # The import record takes one step of each transaction.
-        for batch in split_into_batches(changes, MAX_STEPS - 1):
+        for batch in split_into_batches(changes, MAX_TXN_STEPS - 1):
             self._write_batch(batch)
             self._progress.done = len(self.keys)
 

@@ -14,7 +14,7 @@ from threading import Event, Thread
 from typing import TYPE_CHECKING, Self
 
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseExists, LeaseNotFound, PermissionDenied
-from danube_raft.wire.limits import MAX_EXPIRED_LEASES
+from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -101,9 +101,9 @@ class LeaseCopy:
     def renew(self) -> None:
         """Reset all leases to their full TTL."""
         leases = list(self.ttl_ms)
-        for offset in range(0, len(leases), MAX_EXPIRED_LEASES):
+        for offset in range(0, len(leases), MAX_LEASES_PER_COMMAND):
             try:
-                self._store.lease_keep_alive(*leases[offset : offset + MAX_EXPIRED_LEASES])
+                self._store.lease_keep_alive(*leases[offset : offset + MAX_LEASES_PER_COMMAND])
             except LeaseNotFound as error:
                 for lease in error.details:
                     if self.ttl_ms.pop(lease, None):

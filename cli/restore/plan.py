@@ -19,7 +19,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_LEASE
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_LEASE_ID
 
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user_record, rejection_reason
@@ -193,7 +193,7 @@ def _plan_counter(plan: RestorePlan, change: KeyRestore) -> None:
 
 def is_lock_key(key: bytes, lease: int) -> bool:
     """Whether the last segment of `key` is its lease ID: decimal for native locks, signed hexadecimal for etcd's."""
-    signed_id = lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
+    signed_id = lease if lease < FIRST_NEGATIVE_LEASE_ID else lease - MAX_LEASE_ID - 1
     return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed_id))
 
 

@@ -22,11 +22,11 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
-from danube_raft.wire.limits import FRAME_BYTES
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES
 
 from .api import UiApi
 
-BODY_MAX_BYTES = 8 * FRAME_BYTES
+BODY_MAX_BYTES = 8 * GUARANTEED_FRAME_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
 IDLE_TIMEOUT_S = 30
 _LOOPBACK_HOST_PATTERN = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import is_loopback, split_address
 from danube_raft.wire.limits import (
-    FRAME_BYTES,
-    FRAME_REQUESTS,
-    MAX_EXPIRED_LEASES,
-    REQUEST_BYTES,
-    REQUEST_MS,
+    GUARANTEED_FRAME_BYTES,
+    GUARANTEED_REQUESTS_PER_FRAME,
+    MAX_LEASES_PER_COMMAND,
+    MAX_REQUEST_BYTES,
+    MAX_REQUEST_DURATION_MS,
+    MIN_WATCH_IDLE_TIMEOUT_MS,
     WATCH_CREDIT_BYTES,
-    WATCH_SILENCE_MS,
 )
 
 MIB = 1 << 20
@@ -175,7 +175,7 @@ class Config:
     retry_max_ms: int = setting(RAFT, 300, low=2, high=20_000,
         doc="Upper bound of the random delay before a lost or split election is retried. Must be greater than "
             "`retry_min_ms`.")
-    request_timeout_ms: int = setting(REQUESTS, 5_000, low=10, high=REQUEST_MS,
+    request_timeout_ms: int = setting(REQUESTS, 5_000, low=10, high=MAX_REQUEST_DURATION_MS,
         doc="Timeout of client requests that do not specify their own.")
     propose_retry_ms: int = setting(RAFT, 500, low=10, high=60_000,
         doc="Time without a result after which a batch of writes is proposed again.")
@@ -203,16 +203,17 @@ class Config:
         doc="Time that the processes of the node have to shut down gracefully before they are killed.")
     watch_progress_ms: int = setting(WATCHES, 10_000, low=100, high=600_000,
         doc="Interval between progress marks, which report the current revision to a watch.")
-    watch_keep_alive_ms: int = setting(WATCHES, WATCH_SILENCE_MS, low=WATCH_SILENCE_MS, high=3_600_000,
-        doc="Time without credit or a keep-alive from the client after which the node closes a watch.")
+    watch_keep_alive_ms: int = setting(WATCHES, MIN_WATCH_IDLE_TIMEOUT_MS, low=MIN_WATCH_IDLE_TIMEOUT_MS,
+        high=3_600_000, doc="Time without credit or a keep-alive from the client after which the node closes a watch.")
     ballast_bytes: int = setting(DISK, 32 * MIB, low=0,
         doc="Size of the ballast file, which reserves disk space and is deleted when the disk is full. 0 disables the "
             "ballast file.")
-    client_frame_max_bytes: int = setting(REQUESTS, FRAME_BYTES, low=FRAME_BYTES, high=128 * MIB,
+    client_frame_max_bytes: int = setting(REQUESTS, GUARANTEED_FRAME_BYTES, low=GUARANTEED_FRAME_BYTES, high=128 * MIB,
         doc="Maximum size of a frame received on the client port.")
-    body_max_requests: int = setting(REQUESTS, FRAME_REQUESTS, low=FRAME_REQUESTS, high=1_000_000,
+    body_max_requests: int = setting(REQUESTS, GUARANTEED_REQUESTS_PER_FRAME, low=GUARANTEED_REQUESTS_PER_FRAME,
+        high=1_000_000,
         doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
-    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
+    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
             "`snapshot_chunk_bytes` by at least 64 KiB.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
@@ -282,7 +283,7 @@ class Config:
     delete_max_keys: int = setting(REQUESTS, 100_000, low=1,
         doc="Maximum number of keys that a prefix delete removes in one revision. A larger delete spans several "
             "revisions.")
-    expire_max_leases: int = setting(LEASES, MAX_EXPIRED_LEASES, low=1, high=MAX_EXPIRED_LEASES,
+    expire_max_leases: int = setting(LEASES, MAX_LEASES_PER_COMMAND, low=1, high=MAX_LEASES_PER_COMMAND,
         doc="Maximum number of leases that one command expires.")
     watches_per_connection_max: int = setting(WATCHES, 1_000, low=1,
         doc="Maximum number of watches on one client connection.")

@@ -24,13 +24,13 @@ from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import (
     ACCESS_TYPES,
     FULL_ACCESS,
-    MAX_NAME_BYTES,
+    MAX_ETCD_NAME_BYTES,
     MAX_PASSWORD_HASH_BYTES,
     READ_ACCESS,
-    SECRET_BYTES,
+    TOKEN_SECRET_BYTES,
 )
 from danube_raft.wire.byte_key import key_bytes, to_key
-from danube_raft.wire.limits import MAX_BOUND_BYTES, MAX_INTEGER
+from danube_raft.wire.limits import MAX_INTEGER, MAX_RANGE_BOUND_BYTES
 
 T = TypeVar("T")
 PATHS_ROLE_PREFIX: Final = "danube-raft:"
@@ -139,9 +139,9 @@ def _supported_items(
     count = 0
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
         name = to_key(key)
-        if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
+        if not isinstance(name, str) or len(key) > MAX_ETCD_NAME_BYTES:
             unsupported_reasons.append(
-                f"{kind} {quote_name(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes"
+                f"{kind} {quote_name(key)}: its name is not UTF-8 or is longer than {MAX_ETCD_NAME_BYTES} bytes"
             )
         elif count == limit:
             unsupported_reasons.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
@@ -163,9 +163,9 @@ def _decode_permissions(role: str, data: bytes, unsupported_reasons: list[str]) 
         access_type, key, end = protobuf.decode(packed_permission, 0, b"", b"")
         if access_type >= len(ACCESS_TYPES):
             unsupported_reasons.append(f"permission {quote_name(key)} {role_phrase}: its type is unknown")
-        elif max(len(key), len(end)) > MAX_BOUND_BYTES:
+        elif max(len(key), len(end)) > MAX_RANGE_BOUND_BYTES:
             unsupported_reasons.append(
-                f"permission {quote_name(key)} {role_phrase}: it is longer than {MAX_BOUND_BYTES} bytes"
+                f"permission {quote_name(key)} {role_phrase}: it is longer than {MAX_RANGE_BOUND_BYTES} bytes"
             )
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
@@ -195,7 +195,7 @@ def _decode_account(
             unsupported_reasons.append(f"role {quote_name(raw_role_name)} {user_phrase}: the role is missing")
     roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {user_phrase}", unsupported_reasons)
     (has_no_password,) = protobuf.decode(options, 0)
-    token_secret = secrets.token_bytes(SECRET_BYTES)
+    token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
     return Account(None if has_no_password else password_hash, token_secret, tuple(sorted(roles)))
 
 

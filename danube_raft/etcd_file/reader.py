@@ -36,12 +36,12 @@ from danube_raft.kv.user_copies import keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import MAX_INTEGER, REQUEST_BYTES
-from danube_raft.wire.passwords import COST_MAX, is_usable
+from danube_raft.wire.limits import MAX_INTEGER, MAX_REQUEST_BYTES
+from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
-MAX_REWRITABLE_BYTES: Final = REQUEST_BYTES - 128
+MAX_REWRITABLE_BYTES: Final = MAX_REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put, together with the other fields of the request."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
@@ -167,7 +167,7 @@ class _MachineBuilder:
             if account.password_hash and not is_usable(account.password_hash):
                 self._warnings.append(
                     f"user {quote_name(name.encode())} cannot log in, because its password hash is not bcrypt with a "
-                    f"cost of at most {COST_MAX}; set a new password with `danube-raft user password set`"
+                    f"cost of at most {MAX_BCRYPT_COST}; set a new password with `danube-raft user password set`"
                 )
 
     def _warn_about_large_values(self) -> None:
@@ -177,7 +177,7 @@ class _MachineBuilder:
             if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_REWRITABLE_BYTES
         )
         warning_suffix = (
-            f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
+            f"can be read and deleted, but not rewritten, because a request is limited to {MAX_REQUEST_BYTES} bytes"
         )
         for key, size in oversized_keys[:MAX_KEYS_IN_WARNINGS]:
             self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {warning_suffix}")

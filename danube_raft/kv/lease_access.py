@@ -21,7 +21,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED
 from danube_raft.kv.users import UserCredential, Users
-from danube_raft.wire.commands import SESSION_KEY, SessionId
+from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
@@ -41,7 +41,7 @@ class LeaseAccess:
         self._should_check_keys_of_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
         self._report_progress = report_progress
         self._leases = leases
-        credential = users.by_key[session[SESSION_KEY]] if isinstance(session, tuple) else None
+        credential = users.by_key[session[SESSION_PUBLIC_KEY]] if isinstance(session, tuple) else None
         self._credential: UserCredential | None = (
             None if credential is None or credential.permissions.admin else credential
         )

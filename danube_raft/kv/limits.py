@@ -32,8 +32,8 @@ are always accepted, because they free space or keep leases alive."""
 MAX_SESSIONS = 50_000
 """Maximum number of sessions.
 
-At the limit, a new client evicts the least recently used session if its last write is at least `WRITE_SETTLED_MS` old
-(see `wire/limits.py`). Otherwise the new client gets Overloaded."""
+At the limit, a new client evicts the least recently used session if its last write is at least `MAX_WRITE_LIFETIME_MS`
+old (see `wire/limits.py`). Otherwise the new client gets Overloaded."""
 
 MAX_SESSIONS_PER_ACCESS_KEY = MAX_SESSIONS // 4
 """Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""

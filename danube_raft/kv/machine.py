@@ -71,7 +71,7 @@ from danube_raft.wire.commands import (
     NO_SESSION,
     SERIAL,
     SESSION,
-    SESSION_KEY,
+    SESSION_PUBLIC_KEY,
     Command,
     SessionId,
     unpack_batch,
@@ -203,7 +203,7 @@ class Machine:
         result: Result
         try:
             if type(session) is tuple:
-                self.users.authorize(session[SESSION_KEY], op)
+                self.users.authorize(session[SESSION_PUBLIC_KEY], op)
             if self.alarms.active:
                 self.alarms.check_operation(op.declaration)
             result_fields = op.result_to_wire(self._handlers[op_name](self, op))
@@ -229,7 +229,7 @@ class Machine:
         """
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
         keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[RESULT_FIELDS]))
-        is_readable = all(self.users.can_read(session[SESSION_KEY], key) for key in keys)
+        is_readable = all(self.users.can_read(session[SESSION_PUBLIC_KEY], key) for key in keys)
         return cached_result if is_readable else without_records(cached_result)
 
     # ---------------------------------------------------------------- commands

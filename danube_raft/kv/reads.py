@@ -44,7 +44,7 @@ from danube_raft.wire.key_operations import (
     RangePageResult,
 )
 from danube_raft.wire.records import KEY, VALUE, VERSION
-from danube_raft.wire.transactions import ReadTxnOp, count_items
+from danube_raft.wire.transactions import ReadTxnOp, count_branch_items
 
 
 class RangeQuery(NamedTuple):
@@ -252,7 +252,7 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
     draft = ReadTxnDraft(history, page_limits.max_count_keys)
     result = draft.execute_txn(op)
-    return result, draft.records_visited + count_items(op.then + op.else_), draft.bytes_returned, None
+    return result, draft.records_visited + count_branch_items(op.then + op.else_), draft.bytes_returned, None
 
 
 def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcome:

@@ -12,7 +12,7 @@ A serial too far above the low-water mark gets Overloaded. The limit is a distan
 only the completion of the oldest outstanding write raises the mark. A full table would reject the retry of that very
 write, and thereby block all other writes of the client.
 
-          low water                     low water + SESSION_SERIALS
+          low water                  low water + SESSION_SERIAL_WINDOW
     discarded │ always accepted: new, or result cached │ rejected
     ──────────┴────────────────────────────────────────┴─────────► serial
 
@@ -34,7 +34,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.results import RESULT_FIELDS, Result, nested_field_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
-from danube_raft.wire.commands import SESSION_KEY, SessionId
+from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 
 ACCESS_KEY_LIMIT_DETAILS = "share"
 """Rejection details for an access key that has reached its session limit. Must never change."""
@@ -103,7 +103,7 @@ class Sessions:
                 self._add_result(session, serial, result)
             self._by_id[session_id] = _to_compact_session(session)
             if type(session_id) is tuple:
-                self._session_count_by_access_key[session_id[SESSION_KEY]] += 1
+                self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -168,13 +168,13 @@ class Sessions:
         if low_water > session.low_water:
             self._discard_results(session, low_water)
         cached_result, distance_from_low_water = session.results.get(serial), serial - session.low_water
-        if cached_result is None and 0 <= distance_from_low_water < shared.SESSION_SERIALS:
+        if cached_result is None and 0 <= distance_from_low_water < shared.SESSION_SERIAL_WINDOW:
             self._by_id[session_id] = session
             return None
         self._by_id[session_id] = _to_compact_session(session)
         if distance_from_low_water < 0:
             raise StaleSerial(details=session.low_water)
-        if distance_from_low_water >= shared.SESSION_SERIALS:
+        if distance_from_low_water >= shared.SESSION_SERIAL_WINDOW:
             raise Overloaded(details=session.low_water)
         return cached_result
 
@@ -218,19 +218,19 @@ class Sessions:
     def _create(self, session_id: SessionId, now_ms: int) -> SessionState:
         if (
             type(session_id) is tuple
-            and self._session_count_by_access_key[session_id[SESSION_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
+            and self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
         ):
             raise Overloaded(details=ACCESS_KEY_LIMIT_DETAILS)
         if len(self._by_id) >= limits.MAX_SESSIONS:
             if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
             oldest_session_id = next(iter(self._by_id))
-            self._earliest_eviction_ms = _last_used_ms(self._by_id[oldest_session_id]) + shared.WRITE_SETTLED_MS
+            self._earliest_eviction_ms = _last_used_ms(self._by_id[oldest_session_id]) + shared.MAX_WRITE_LIFETIME_MS
             if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
             self._drop(oldest_session_id)
         if type(session_id) is tuple:
-            self._session_count_by_access_key[session_id[SESSION_KEY]] += 1
+            self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
         return SessionState(now_ms)
 
     def _discard_results(self, session: SessionState, low_water: int) -> None:
@@ -249,9 +249,9 @@ class Sessions:
             session.nested_bytes_by_serial.values()
         )
         if type(session_id) is tuple:
-            self._session_count_by_access_key[session_id[SESSION_KEY]] -= 1
-            if not self._session_count_by_access_key[session_id[SESSION_KEY]]:
-                del self._session_count_by_access_key[session_id[SESSION_KEY]]
+            self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] -= 1
+            if not self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]]:
+                del self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]]
 
 
 def _last_used_ms(session: CompactSession | SessionState) -> int:

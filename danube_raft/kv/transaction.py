@@ -35,12 +35,18 @@ from danube_raft.wire.key_operations import (
     GetResult,
     PutOpResult,
 )
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
+from danube_raft.wire.limits import (
+    FIRST_NEGATIVE_LEASE_ID,
+    MAX_INTEGER,
+    MAX_READ_BYTES,
+    MAX_READ_RECORDS,
+    MAX_TXN_STEPS,
+)
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, RECORD_FIELDS, VALUE, VERSION
 from danube_raft.wire.transactions import (
     EMPTY,
     EXISTS,
-    LONG_FORM,
+    LONG_CONDITION_LENGTH,
     RELATIONS,
     SINGLE_KEY_STEPS,
     STEP_NAME,
@@ -94,11 +100,11 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                 if isinstance(step, DeleteRangeStep) and step.prev:
                     record_estimates.append(history.count(step.start, step.end))
     for wire_condition in conditions:
-        if len(wire_condition) == LONG_FORM:
+        if len(wire_condition) == LONG_CONDITION_LENGTH:
             condition = parse_condition(wire_condition)
             if condition.end is not None:
                 record_estimates.append(history.count(condition.key, condition.end or None))
-    if step_count > MAX_STEPS:
+    if step_count > MAX_TXN_STEPS:
         record_estimates.append(step_count**2 // _CHANGES_PER_CHARGED_RECORD)
     return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
 
@@ -132,7 +138,7 @@ def _satisfies(record: Record | None, field: str, relation: str, expected: Any) 
     actual: Any = 0 if record is None else record[RECORD_FIELDS[field]]
     if field == "lease":
         # Flipping the sign bit orders the IDs as etcd's signed ones.
-        actual, expected = actual ^ FIRST_NEGATIVE_LEASE, expected ^ FIRST_NEGATIVE_LEASE
+        actual, expected = actual ^ FIRST_NEGATIVE_LEASE_ID, expected ^ FIRST_NEGATIVE_LEASE_ID
     return RELATIONS[relation](actual, expected)
 
 

@@ -113,7 +113,7 @@ def next_boot(
     return Boot(
         config,
         identity,
-        data_dir.read_founding(),
+        data_dir.read_founding_record(),
         os.getpid(),
         read_only,
         stored_identity.replaces,

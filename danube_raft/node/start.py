@@ -122,7 +122,7 @@ def ensure_cluster(
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
-    founding_record = data_dir.read_founding()
+    founding_record = data_dir.read_founding_record()
     if founding_record is not None:
         raise ConfigInvalid(
             f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster "

@@ -200,7 +200,7 @@ def create_cluster(
             members = pack_configuration(
                 Configuration((Member(node_id, VOTER, raft_address, client_address, public_key),))
             )
-            new_dir.save_founding(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
+            new_dir.save_founding_record(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
             identity = new_dir.join_cluster(cluster_id)
             if state.continues_revisions:
                 _continue_etcd_revisions(state.machine, members)

@@ -24,10 +24,14 @@ from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.files import convert_os_errors, exists, is_directory
 from danube_raft.storage.inspection import InspectedDir, InspectedLog
-from danube_raft.storage.mark_keeper import MARK_MISSING, MARK_UNREADABLE, describe_loss
+from danube_raft.storage.mark_keeper import MARK_MISSING_MESSAGE, MARK_UNREADABLE_MESSAGE, describe_loss
 from danube_raft.storage.recovery import LogPosition, LogSummary
 from danube_raft.storage.snapshot_file import NAME_PATTERN, TEMP_SUFFIX, SnapshotMeta
-from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_SNAPSHOT_MESSAGE, UNREADABLE_SNAPSHOT_MESSAGE
+from danube_raft.storage.snapshot_store import (
+    DIVERGED_MARKER_PATTERN,
+    NEWER_SNAPSHOT_MESSAGE,
+    UNREADABLE_SNAPSHOT_MESSAGE,
+)
 
 _PARTS_REQUIRING_REJOIN = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is corrupt, the node gets a new ID at its next start."""
@@ -143,7 +147,7 @@ class _Verifier:
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
             should_check_founding = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.read_founding() if should_check_founding else None
+            bootstrap_record = self._data_dir.read_founding_record() if should_check_founding else None
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",
@@ -160,7 +164,7 @@ class _Verifier:
             part = f"{SNAPSHOTS_DIR}/{name}"
             if name.endswith(TEMP_SUFFIX):
                 self._report_ok(part, "incomplete; the node deletes it at its next start")
-            elif DIVERGED_NAME.fullmatch(name):
+            elif DIVERGED_MARKER_PATTERN.fullmatch(name):
                 self._report_error(part, Corrupt(_DIVERGED_MESSAGE))
             elif not NAME_PATTERN.fullmatch(name):
                 self._report_ok(part, "not a snapshot file name; the node ignores this file")
@@ -242,7 +246,7 @@ class _Verifier:
         file = self._data_dir.path / durable_mark.FILE_NAME
         mark = MarkFile(file).read_mark()
         if mark is None:
-            raise Corrupt(MARK_UNREADABLE if exists(file) else MARK_MISSING)
+            raise Corrupt(MARK_UNREADABLE_MESSAGE if exists(file) else MARK_MISSING_MESSAGE)
         return mark
 
     def _check_durable_mark(self, summary: LogSummary, log: InspectedLog) -> None:

@@ -52,7 +52,7 @@ def tick_candidate(state: RaftState) -> None:
 
 def on_durable(state: RaftState) -> None:
     """Count the candidate's own vote once it is durable, and start the timer, because the requests are sent now."""
-    if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_seq:
+    if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_write_seq:
         state.votes[state.node_id] = True
         backoff_ms = state.random_retry_ms() << min(state.timed_out_elections, 8)
         state.election_at = state.now + min(backoff_ms, state.config.election_max_ms)
@@ -73,7 +73,7 @@ def campaign_if_sole_voter(state: RaftState) -> None:
 def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.TimeoutNow) -> None:
     """Campaign immediately and skip Pre-Vote, because the leader is transferring leadership to this node."""
     if state.can_campaign() and not state.writes.is_stalled(state.now, state.config.election_max_ms):
-        become_candidate(state, transfer=True)
+        become_candidate(state, is_transfer=True)
 
 
 # ---------------------------------------------------------------- requests
@@ -92,7 +92,7 @@ def become_pre_candidate(state: RaftState) -> None:
     _count_pre_votes(state)
 
 
-def become_candidate(state: RaftState, transfer: bool = False) -> None:
+def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     """Enter the next term, vote for this node, and request the other votes once that vote is durable."""
     state.role = CANDIDATE
     state.leader_id = 0
@@ -100,8 +100,8 @@ def become_candidate(state: RaftState, transfer: bool = False) -> None:
     state.election_at = NEVER
     state.verified_index = state.commit_index
     state.set_hard_state(state.term + 1, state.node_id)
-    state.vote_seq = state.writes.barrier_seq
-    request = peer.RequestVote(state.log.last_index, state.log.last_term, transfer)
+    state.vote_write_seq = state.writes.barrier_seq
+    request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)
     for voter in state.membership.other_voters(state.node_id):
         state.send_when_durable(voter, request)
 

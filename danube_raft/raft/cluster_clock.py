@@ -19,11 +19,11 @@ from __future__ import annotations
 class ClusterClock:
     """This node's view of cluster time, in ms."""
 
-    __slots__ = ("_gap_max_ms", "_is_running", "_last_read_at", "_term", "time_ms")
+    __slots__ = ("_is_running", "_last_read_at", "_max_read_gap_ms", "_term", "time_ms")
 
-    def __init__(self, time_ms: int, gap_max_ms: int) -> None:
+    def __init__(self, time_ms: int, max_read_gap_ms: int) -> None:
         self.time_ms = time_ms
-        self._gap_max_ms = gap_max_ms
+        self._max_read_gap_ms = max_read_gap_ms
         self._is_running = False
         self._last_read_at = 0
         self._term = 0
@@ -50,8 +50,8 @@ class ClusterClock:
     def read(self, now: int) -> int:
         """Cluster time at monotonic `now`. Each call advances the clock, which the gap rule relies on."""
         if self._is_running:
-            gap = now - self._last_read_at
-            if gap <= self._gap_max_ms:
-                self.time_ms += gap
+            gap_ms = now - self._last_read_at
+            if gap_ms <= self._max_read_gap_ms:
+                self.time_ms += gap_ms
             self._last_read_at = now
         return self.time_ms

@@ -92,14 +92,14 @@ class Core:
         """Process a Raft message from a peer (`RAFT_MESSAGES`). A message addressed to another node is ignored."""
         state = self._state
         state.advance_time(now)
-        kind = type(message)
-        if kind not in RAFT_MESSAGES or header.receiver != state.node_id or header.sender == state.node_id:
+        message_type = type(message)
+        if message_type not in RAFT_MESSAGES or header.receiver != state.node_id or header.sender == state.node_id:
             return
         if header.term > state.term:
             adopt_term(state, header, message)
         # The two pre-vote messages are about the next term, which no node has entered yet.
-        if header.term == state.term or kind in (peer.RequestPreVote, peer.PreVoteReply):
-            MESSAGE_HANDLERS[state.role][kind](state, header, message)
+        if header.term == state.term or message_type in (peer.RequestPreVote, peer.PreVoteReply):
+            MESSAGE_HANDLERS[state.role][message_type](state, header, message)
         elif header.term < state.term:
             reject_stale_term(state, header, message)
 
@@ -164,13 +164,13 @@ class Core:
         else:
             state.read_results.append((read_id, NOT_LEADER))
 
-    def on_durable(self, seq: int, now: int) -> None:
-        """Report that all writes up to `seq` are on disk."""
+    def on_durable(self, write_seq: int, now: int) -> None:
+        """Report that all writes up to `write_seq` are on disk."""
         state = self._state
         state.advance_time(now)
-        state.messages += state.writes.ack(seq)
+        state.messages += state.writes.ack(write_seq)
         if state.pending_snapshot is not None:
-            state.finish_install(seq)
+            state.finish_install(write_seq)
         state.log.evict(state.writes.durable_index)
         if state.role == LEADER:
             leader.advance_commit(state)
@@ -220,9 +220,9 @@ class Core:
         state.advance_time(now)
         if state.role != FOLLOWER or state.passive or state.pending_snapshot is not None or index <= state.commit_index:
             return None
-        seq = state.writes.issue_install(state.now, state.log.last_index)
-        state.pending_snapshot = PendingSnapshot(seq, index, term, configuration, stamp_ms)
-        return seq
+        write_seq = state.writes.issue_install(state.now, state.log.last_index)
+        state.pending_snapshot = PendingSnapshot(write_seq, index, term, configuration, stamp_ms)
+        return write_seq
 
     def on_log_chunk(self, first_index: int, entries: tuple[Entry, ...], now: int) -> None:
         """Process the entries that a ReadLog from `first_index` on has returned."""
@@ -273,19 +273,19 @@ class Core:
         write = None
         if state.writes.is_dirty and not state.passive:
             write = state.writes.issue_write(state.now, log.last_index)
-        committed: tuple[Entry, ...] = ()
+        committed_entries: tuple[Entry, ...] = ()
         # While a snapshot is being installed, deliver no more entries of the log that it replaces.
         if state.delivery.delivered_index < state.commit_index and state.pending_snapshot is None:
-            committed = state.delivery.next_entries(state.deliverable_index(), log)
+            committed_entries = state.delivery.next_entries(state.deliverable_index(), log)
         messages, state.messages = state.messages, []
         read_results, state.read_results = state.read_results, []
-        requests, log.read_requests = log.read_requests, []
+        log_reads, log.read_requests = log.read_requests, []
         lost_acks, state.lost_acks = tuple(state.lost_acks), []
-        role = None
+        role_update = None
         is_member = state.membership.has_member(state.node_id)
         if self._reported_role != (current_role := (state.role, state.term, state.leader_id, is_member)):
             self._reported_role = current_role
-            role = local.Role(
+            role_update = local.Role(
                 state.role, state.term, state.leader_id, state.clock.time_ms, state.now, state.commit_index, is_member
             )
         new_configuration = None
@@ -294,7 +294,14 @@ class Core:
         # Check before anything leaves this node.
         self._invariants.check(state)
         return Output(
-            write, tuple(messages), committed, tuple(requests), tuple(read_results), role, new_configuration, lost_acks
+            write,
+            tuple(messages),
+            committed_entries,
+            tuple(log_reads),
+            tuple(read_results),
+            role_update,
+            new_configuration,
+            lost_acks,
         )
 
     # ---------------------------------------------------------------- state, read-only
@@ -368,8 +375,8 @@ class Core:
 
     def oldest_write_age_ms(self, now: int) -> int:
         """How long the oldest write that is not durable yet has waited for the disk."""
-        inflight = self._state.writes.inflight
-        return now - inflight[0].issued_at if inflight else 0
+        inflight_writes = self._state.writes.inflight
+        return now - inflight_writes[0].issued_at if inflight_writes else 0
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
@@ -466,13 +473,13 @@ class Core:
     def passive_commit_index(self) -> int:
         """On a passive node: the commit index, once it covers every committed entry of its log; -1 before."""
         state = self._state
-        commit = state.commit_index
+        commit_index = state.commit_index
         if not state.passive:
             return -1
         if state.membership.was_always_sole_voter(state.node_id):
-            return commit
-        is_final = state.leader_id and 0 < min(state.leader_commit, state.log.last_index) <= commit
-        return commit if is_final else -1
+            return commit_index
+        has_caught_up = state.leader_id and 0 < min(state.leader_commit, state.log.last_index) <= commit_index
+        return commit_index if has_caught_up else -1
 
     def cluster_time(self, now: int) -> int:
         """Cluster time in ms at monotonic `now`."""
@@ -490,18 +497,22 @@ class Invariants:
 
     def __init__(self) -> None:
         self._term = self._commit_index = self._applied_index = 0
-        self._previous_durable = (0, 0)
+        self._previous_durable_position = (0, 0)
 
     def check(self, state: RaftState) -> None:
         """Raise AssertionError if an invariant is violated, because continuing could spread the corruption."""
         log, delivery = state.log, state.delivery
-        commit, durable, applied = state.commit_index, state.writes.durable_index, delivery.applied_index
-        assert log.purged_index <= applied <= delivery.delivered_index <= commit <= log.last_index
-        assert delivery.delivered_index <= durable <= log.last_index
+        commit_index, durable_index, applied_index = (
+            state.commit_index,
+            state.writes.durable_index,
+            delivery.applied_index,
+        )
+        assert log.purged_index <= applied_index <= delivery.delivered_index <= commit_index <= log.last_index
+        assert delivery.delivered_index <= durable_index <= log.last_index
         assert self._term <= state.term, "the term never decreases"
-        assert self._commit_index <= commit, "the commit index never decreases"
-        assert self._applied_index <= applied, "the applied index never decreases"
-        self._term, self._commit_index, self._applied_index = state.term, commit, applied
-        current_durable = (log.truncation_count, durable)
-        assert self._previous_durable <= current_durable, "the durable index decreases only by truncation"
-        self._previous_durable = current_durable
+        assert self._commit_index <= commit_index, "the commit index never decreases"
+        assert self._applied_index <= applied_index, "the applied index never decreases"
+        self._term, self._commit_index, self._applied_index = state.term, commit_index, applied_index
+        durable_position = (log.truncation_count, durable_index)
+        assert self._previous_durable_position <= durable_position, "the durable index decreases only by truncation"
+        self._previous_durable_position = durable_position

@@ -20,30 +20,30 @@ class Delivery:
     """Tracks the delivered and applied indexes, and the flow-control credit between them."""
 
     __slots__ = (
-        "_max_bytes",
-        "_prefetched",
-        "_read_bytes",
-        "_unapplied",
+        "_max_read_bytes",
+        "_max_unapplied_bytes",
+        "_prefetched_entries",
         "_unapplied_bytes",
+        "_unapplied_sizes",
         "applied_index",
         "delivered_index",
     )  # fmt: skip
 
-    def __init__(self, index: int, max_bytes: int, read_bytes: int) -> None:
-        self.delivered_index = index
-        self.applied_index = index
-        self._max_bytes = max_bytes
-        self._read_bytes = read_bytes
-        self._unapplied: deque[EntrySize] = deque()
+    def __init__(self, start_index: int, max_unapplied_bytes: int, max_read_bytes: int) -> None:
+        self.delivered_index = start_index
+        self.applied_index = start_index
+        self._max_unapplied_bytes = max_unapplied_bytes
+        self._max_read_bytes = max_read_bytes
+        self._unapplied_sizes: deque[EntrySize] = deque()
         self._unapplied_bytes = 0
-        self._prefetched: deque[Entry] = deque()
+        self._prefetched_entries: deque[Entry] = deque()
 
     def applied_to(self, index: int) -> None:
         """The state machine has applied everything up to `index`. A duplicate report has no effect."""
         assert index <= self.delivered_index, "only delivered entries can be applied"
-        unapplied = self._unapplied
-        while unapplied and unapplied[0].last_index <= index:
-            self._unapplied_bytes -= unapplied.popleft().size_bytes
+        unapplied_sizes = self._unapplied_sizes
+        while unapplied_sizes and unapplied_sizes[0].last_index <= index:
+            self._unapplied_bytes -= unapplied_sizes.popleft().size_bytes
         self.applied_index = max(self.applied_index, index)
 
     def skip_to(self, index: int) -> None:
@@ -53,35 +53,35 @@ class Delivery:
             self.applied_to(index)
             return
         self.delivered_index = self.applied_index = index
-        self._unapplied.clear()
+        self._unapplied_sizes.clear()
         self._unapplied_bytes = 0
-        self._prefetched.clear()
+        self._prefetched_entries.clear()
 
     def add_prefetched(self, entries: tuple[Entry, ...], max_index: int) -> None:
         """Buffer entries that were read from disk, up to index `max_index`, if they continue the stream."""
-        if entries and not self._prefetched and entries[0].index == self.delivered_index + 1:
-            self._prefetched.extend(entry for entry in entries if entry.index <= max_index)
+        if entries and not self._prefetched_entries and entries[0].index == self.delivered_index + 1:
+            self._prefetched_entries.extend(entry for entry in entries if entry.index <= max_index)
 
     def next_entries(self, max_index: int, log: Log) -> tuple[Entry, ...]:
         """The entries to deliver now, up to index `max_index`. Requests from `log` what is not in memory."""
         entries: list[Entry] = []
-        prefetched = self._prefetched
+        prefetched = self._prefetched_entries
         index = self.delivered_index
         while index < max_index:
-            if self._unapplied and self._unapplied_bytes >= self._max_bytes:
+            if self._unapplied_sizes and self._unapplied_bytes >= self._max_unapplied_bytes:
                 break
             entry = prefetched[0] if prefetched else log.get(index + 1)
             if entry is None:
-                log.request_read(index + 1, self._read_bytes)
+                log.request_read(index + 1, self._max_read_bytes)
                 break
             size = len(entry.payload) + ENTRY_OVERHEAD_BYTES
-            if self._unapplied and self._unapplied_bytes + size > self._max_bytes:
+            if self._unapplied_sizes and self._unapplied_bytes + size > self._max_unapplied_bytes:
                 break
             if prefetched:
                 prefetched.popleft()
             index += 1
             assert entry.index == index
-            self._unapplied.append(EntrySize(index, size))
+            self._unapplied_sizes.append(EntrySize(index, size))
             self._unapplied_bytes += size
             entries.append(entry)
         self.delivered_index = index

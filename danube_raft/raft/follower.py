@@ -113,13 +113,15 @@ def _verify_entries(state: RaftState, prev_index: int, entries: tuple[Entry, ...
 
 def _reject_append(state: RaftState, leader_id: int, message: peer.AppendEntries) -> None:
     log = state.log
-    hint = log.find_conflict_by_term(message.prev_index, message.prev_term)
-    hint = max(hint, state.commit_index)
-    counted = not state.passive
-    state.send(leader_id, peer.AppendReply(False, message.prev_index, hint, log.term(hint), counted))
+    hint_index = log.find_conflict_by_term(message.prev_index, message.prev_term)
+    hint_index = max(hint_index, state.commit_index)
+    counts_for_quorum = not state.passive
+    state.send(
+        leader_id, peer.AppendReply(False, message.prev_index, hint_index, log.term(hint_index), counts_for_quorum)
+    )
 
 
-def _check_committed_term(state: RaftState, leader: int, index: int, term: int) -> None:
+def _check_committed_term(state: RaftState, leader_id: int, index: int, term: int) -> None:
     """Raise HistoryConflict if the leader's term at a committed index differs from the local term.
 
     For purged entries, only the last term is known. It is an upper bound for the terms of the earlier entries.
@@ -127,7 +129,7 @@ def _check_committed_term(state: RaftState, leader: int, index: int, term: int) 
     purged_index = state.log.purged_index
     local_term = state.log.term(max(index, purged_index))
     if term > local_term or (term < local_term and index >= purged_index):
-        raise HistoryConflict.at(index, leader)
+        raise HistoryConflict.at(index, leader_id)
 
 
 # ---------------------------------------------------------------- votes

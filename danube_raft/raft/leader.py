@@ -80,16 +80,16 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     return None
 
 
-def read_index(state: RaftState, read_id: ReadId, witness: int) -> None:
-    """Confirm leadership for a read: immediately if this node and `witness` form a quorum, or else by a round.
+def read_index(state: RaftState, read_id: ReadId, witness_id: int) -> None:
+    """Confirm leadership for a read: immediately if this node and `witness_id` form a quorum, or else by a round.
 
-    `witness` is a node that was in this term after the read arrived, or 0.
+    `witness_id` is a node that was in this term after the read arrived, or 0.
     """
     leader_state, membership = state.as_leader, state.membership
     if (
-        witness
+        witness_id
         and state.commit_index >= leader_state.term_start_index
-        and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, witness: 1})
+        and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, witness_id: 1})
     ):
         _complete_read(state, leader_state, read_id, state.commit_index)
     elif not leader_state.reads.add(read_id):
@@ -128,9 +128,9 @@ def advance_commit(state: RaftState) -> None:
 
 def _quorum_index(state: RaftState, local_index: int) -> int:
     """The last index that a quorum has on disk, if this node has `local_index`."""
-    indexes = {peer_id: progress.quorum_match_index for peer_id, progress in state.as_leader.peers.items()}
-    indexes[state.node_id] = local_index
-    return quorum.quorum_value(state.membership.voters, state.membership.outgoing, indexes)
+    match_indexes = {peer_id: progress.quorum_match_index for peer_id, progress in state.as_leader.peers.items()}
+    match_indexes[state.node_id] = local_index
+    return quorum.quorum_value(state.membership.voters, state.membership.outgoing, match_indexes)
 
 
 def is_waiting_for_peers(state: RaftState) -> bool:
@@ -161,7 +161,7 @@ def on_log_chunk(state: RaftState, entries: tuple[Entry, ...]) -> None:
     """Send entries that were read back from disk to each peer that needs them next."""
     for peer_id, progress in state.as_leader.peers.items():
         if entries and entries[0].index == progress.next_index and _can_send(state, progress):
-            _send_append(state, peer_id, progress, _limit_size(entries, state.config.append_max_bytes))
+            _send_append(state, peer_id, progress, _limit_entries_to_size(entries, state.config.append_max_bytes))
 
 
 # ---------------------------------------------------------------- replies of peers
@@ -211,21 +211,21 @@ def on_second_leader(state: RaftState, header: peer.Header, message: peer.Messag
     raise AssertionError(f"node {header.sender} also leads term {state.term}: {type(message).__name__}")
 
 
-def _record_reply(state: RaftState, progress: PeerProgress, counted: bool) -> None:
-    if counted:
+def _record_reply(state: RaftState, progress: PeerProgress, counts_for_quorum: bool) -> None:
+    if counts_for_quorum:
         progress.replied_at = state.now
     else:
         progress.discard_acks()
 
 
-def _handle_ack(state: RaftState, progress: PeerProgress, match_index: int, counted: bool) -> None:
+def _handle_ack(state: RaftState, progress: PeerProgress, match_index: int, counts_for_quorum: bool) -> None:
     assert match_index <= state.log.last_index, "a peer cannot match entries that this leader does not have"
-    if counted and match_index > progress.quorum_match_index:
+    if counts_for_quorum and match_index > progress.quorum_match_index:
         progress.quorum_match_at = state.now
-    progress.on_ack(match_index, counted)
+    progress.on_ack(match_index, counts_for_quorum)
     if progress.state == SNAPSHOT and match_index >= state.log.purged_index:
         progress.become_probe(match_index + 1)
-    if counted and match_index > state.commit_index:
+    if counts_for_quorum and match_index > state.commit_index:
         advance_commit(state)
 
 
@@ -259,32 +259,40 @@ def flush(state: RaftState) -> None:
     leader_state = state.as_leader
     if leader_state.has_pending_change:
         membership_change.advance(state, leader_state)
-    last_index, commit = state.log.last_index, state.commit_index
-    deadline, leader_state.flush_deferred_at = leader_state.flush_deferred_at, NEVER
-    is_due = state.now >= deadline
+    last_index, commit_index = state.log.last_index, state.commit_index
+    defer_deadline, leader_state.flush_deferred_at = leader_state.flush_deferred_at, NEVER
+    is_deferral_over = state.now >= defer_deadline
     if leader_state.reads.pending_count:
-        _send_read_round(state, leader_state, is_due)
+        _send_read_round(state, leader_state, is_deferral_over)
         _confirm_reads(state, leader_state)
         if leader_state.reads.pending_count and leader_state.read_quorum is not None:
             leader_state.flush_deferred_at = (
-                state.now + MAX_DEFER_MS if is_due else min(deadline, state.now + MAX_DEFER_MS)
+                state.now + MAX_DEFER_MS if is_deferral_over else min(defer_deadline, state.now + MAX_DEFER_MS)
             )
-    if is_due:
+    if is_deferral_over:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
-        if progress.next_index <= last_index and not is_due and _can_defer(state, leader_state, peer_id, progress):
-            leader_state.flush_deferred_at = min(deadline, state.now + MAX_DEFER_MS)
+        if (
+            progress.next_index <= last_index
+            and not is_deferral_over
+            and _can_defer(state, leader_state, peer_id, progress)
+        ):
+            leader_state.flush_deferred_at = min(defer_deadline, state.now + MAX_DEFER_MS)
         elif progress.next_index <= last_index or progress.state == PROBE:
             _maybe_send_append(state, peer_id, progress)
         if progress.state == SNAPSHOT:
             leader_state.needs_snapshot = True
-        elif progress.sent_commit_index != commit and progress.next_index > last_index and progress.state == REPLICATE:
+        elif (
+            progress.sent_commit_index != commit_index
+            and progress.next_index > last_index
+            and progress.state == REPLICATE
+        ):
             # The commit index did not travel with entries.
-            if progress.awaited_index > progress.sent_commit_index or is_due:
+            if progress.awaited_index > progress.sent_commit_index or is_deferral_over:
                 _send_append(state, peer_id, progress, ())
             else:
-                leader_state.flush_deferred_at = min(deadline, state.now + MAX_DEFER_MS)
+                leader_state.flush_deferred_at = min(defer_deadline, state.now + MAX_DEFER_MS)
 
 
 def _can_defer(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
@@ -308,44 +316,44 @@ def _deferrable_peers(state: RaftState, leader_state: LeaderState) -> set[int]:
     Ties favor this node, then peers whose clients are waiting for the next entry, then the peer that acknowledged
     first. A slow peer therefore drops out of the quorum even if writes are so rare that it catches up between them.
     """
-    indexes = {state.node_id: state.writes.durable_index}
-    ranks = [
+    match_indexes = {state.node_id: state.writes.durable_index}
+    tie_breakers = [
         (progress.awaited_index < progress.next_index, progress.quorum_match_at, peer_id)
         for peer_id, progress in leader_state.peers.items()
     ]
-    for _, _, peer_id in sorted(ranks):
-        indexes[peer_id] = leader_state.peers[peer_id].quorum_match_index
-    order = sorted(indexes, key=indexes.__getitem__, reverse=True)
-    return indexes.keys() - quorum.first_quorum(state.membership.voters, state.membership.outgoing, order)
+    for _, _, peer_id in sorted(tie_breakers):
+        match_indexes[peer_id] = leader_state.peers[peer_id].quorum_match_index
+    ranked_nodes = sorted(match_indexes, key=match_indexes.__getitem__, reverse=True)
+    return match_indexes.keys() - quorum.first_quorum(state.membership.voters, state.membership.outgoing, ranked_nodes)
 
 
-def _send_read_round(state: RaftState, leader_state: LeaderState, is_due: bool) -> None:
+def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferral_over: bool) -> None:
     """Start a round if reads wait for one.
 
-    With `is_due`, `MAX_DEFER_MS` has passed, so every peer gets the newest round.
+    With `is_deferral_over`, `MAX_DEFER_MS` has passed, so every peer gets the newest round.
     """
     previous_targets = leader_state.read_quorum
-    if is_due:
+    if is_deferral_over:
         leader_state.read_quorum = None
     if leader_state.reads.start_round(state.commit_index):
         _send_heartbeats(
             state, leader_state, leader_state.peers if leader_state.read_quorum is None else leader_state.read_quorum
         )
-    elif is_due and previous_targets is not None:
+    elif is_deferral_over and previous_targets is not None:
         _send_heartbeats(state, leader_state, leader_state.peers.keys() - previous_targets)
 
 
 def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
-    rounds = {state.node_id: leader_state.reads.current_round}
+    acked_rounds = {state.node_id: leader_state.reads.current_round}
     for peer_id, progress in leader_state.peers.items():
-        rounds[peer_id] = progress.read_round
-    confirmed_round = quorum.quorum_value(state.membership.voters, state.membership.outgoing, rounds)
+        acked_rounds[peer_id] = progress.read_round
+    confirmed_round = quorum.quorum_value(state.membership.voters, state.membership.outgoing, acked_rounds)
     read_results = leader_state.reads.confirm_up_to(confirmed_round, state.commit_index)
     for read_id, index in read_results:
         _complete_read(state, leader_state, read_id, index)
     if read_results and leader_state.read_quorum is None:
-        order = sorted(rounds, key=rounds.__getitem__, reverse=True)
-        leader_state.read_quorum = quorum.first_quorum(state.membership.voters, state.membership.outgoing, order)
+        ranked_nodes = sorted(acked_rounds, key=acked_rounds.__getitem__, reverse=True)
+        leader_state.read_quorum = quorum.first_quorum(state.membership.voters, state.membership.outgoing, ranked_nodes)
 
 
 def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -> None:
@@ -407,7 +415,7 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
                 progress.sent_commit_index = state.commit_index
 
 
-def _limit_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
+def _limit_entries_to_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
     size = 0
     for position, entry in enumerate(entries):
         size += len(entry.payload) + ENTRY_OVERHEAD_BYTES

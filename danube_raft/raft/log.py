@@ -34,8 +34,8 @@ class Log:
         "_cache",
         "_cache_bytes",
         "_cache_max_bytes",
-        "_run_starts",
-        "_run_terms",
+        "_term_first_indexes",
+        "_terms",
         "first_cached_index",
         "inflight_reads",
         "last_index",
@@ -49,9 +49,9 @@ class Log:
         self.purged_index = recovered.purged_index
         self.last_index = recovered.last_index
         # The purged entry opens the runs, so that every known index lies in one of them.
-        self._run_starts = [recovered.purged_index, *[first_index for first_index, _ in recovered.runs]]
-        self._run_terms = [recovered.purged_term, *[term for _, term in recovered.runs]]
-        self.last_term = self._run_terms[-1]
+        self._term_first_indexes = [recovered.purged_index, *[first_index for first_index, _ in recovered.runs]]
+        self._terms = [recovered.purged_term, *[term for _, term in recovered.runs]]
+        self.last_term = self._terms[-1]
         self._cache: dict[int, Entry] = {}
         self._cache_bytes = 0
         self._cache_max_bytes = cache_max_bytes
@@ -61,15 +61,15 @@ class Log:
         self.read_requests: list[local.ReadLog] = []
         self.truncation_count = 0
         assert self.purged_index <= self.last_index
-        assert self._run_terms == sorted(self._run_terms), "terms never decrease along the log"
+        assert self._terms == sorted(self._terms), "terms never decrease along the log"
 
     def term(self, index: int) -> int:
         """Term of the entry at `index`, which lies between `purged_index` and `last_index`."""
-        if index >= self._run_starts[-1]:
+        if index >= self._term_first_indexes[-1]:
             assert index <= self.last_index
-            return self._run_terms[-1]
+            return self._terms[-1]
         assert index >= self.purged_index
-        return self._run_terms[bisect_right(self._run_starts, index) - 1]
+        return self._terms[bisect_right(self._term_first_indexes, index) - 1]
 
     def matches(self, index: int, term: int) -> bool:
         """Whether this log has the entry (index, term), or is purged exactly up to it."""
@@ -96,11 +96,11 @@ class Log:
         greater term before i.
         """
         index = min(index, self.last_index)
-        run = bisect_right(self._run_starts, index) - 1
-        while run > 0 and self._run_terms[run] > term:
-            index = self._run_starts[run] - 1
-            run -= 1
-        return index if run > 0 or self._run_terms[0] <= term else self.purged_index
+        term_position = bisect_right(self._term_first_indexes, index) - 1
+        while term_position > 0 and self._terms[term_position] > term:
+            index = self._term_first_indexes[term_position] - 1
+            term_position -= 1
+        return index if term_position > 0 or self._terms[0] <= term else self.purged_index
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this end is at least as up to date as this one (§5.4.1 of the Raft paper)."""
@@ -112,8 +112,8 @@ class Log:
         assert index == self.last_index + 1, "entries are appended in order"
         assert term >= self.last_term, "terms never decrease along the log"
         if term != self.last_term:
-            self._run_starts.append(index)
-            self._run_terms.append(term)
+            self._term_first_indexes.append(index)
+            self._terms.append(term)
             self.last_term = term
         self.last_index = index
         self._cache[index] = entry
@@ -122,22 +122,22 @@ class Log:
     def truncate(self, first_index: int) -> None:
         """Drop the entries from `first_index` on."""
         assert self.purged_index < first_index <= self.last_index
-        while len(self._run_starts) > 1 and self._run_starts[-1] >= first_index:
-            self._run_starts.pop()
-            self._run_terms.pop()
+        while len(self._term_first_indexes) > 1 and self._term_first_indexes[-1] >= first_index:
+            self._term_first_indexes.pop()
+            self._terms.pop()
         for index in range(max(first_index, self.first_cached_index), self.last_index + 1):
             self._cache_bytes -= len(self._cache.pop(index).payload) + ENTRY_OVERHEAD_BYTES
         self.first_cached_index = min(self.first_cached_index, first_index)
         self.last_index = first_index - 1
-        self.last_term = self._run_terms[-1]
+        self.last_term = self._terms[-1]
         self.truncation_count += 1
 
     def purge(self, index: int) -> None:
         """Drop the entries up to `index`. Only the term of the last one stays known."""
         assert self.purged_index <= index <= self.last_index
-        run = bisect_right(self._run_starts, index)
-        self._run_starts[:run] = [index]
-        self._run_terms[:run] = [self._run_terms[run - 1]]
+        term_position = bisect_right(self._term_first_indexes, index)
+        self._term_first_indexes[:term_position] = [index]
+        self._terms[:term_position] = [self._terms[term_position - 1]]
         for purged_entry_index in range(self.first_cached_index, index + 1):
             self._cache_bytes -= len(self._cache.pop(purged_entry_index).payload) + ENTRY_OVERHEAD_BYTES
         self.first_cached_index = max(self.first_cached_index, index + 1)
@@ -146,7 +146,7 @@ class Log:
     def reset(self, index: int, term: int) -> None:
         """Drop all entries and restart the log after (index, term), the last entry of an installed snapshot."""
         self.purged_index = self.last_index = index
-        self._run_starts, self._run_terms, self.last_term = [index], [term], term
+        self._term_first_indexes, self._terms, self.last_term = [index], [term], term
         self._cache.clear()
         self._cache_bytes = 0
         self.first_cached_index = index + 1

@@ -37,12 +37,12 @@ class LogOutline(NamedTuple):
         """Return the term of the entry at `index`, or None if the outline does not cover that index."""
         if index > self.last_index:
             return None
-        return next((start.term for start in reversed(self.term_starts) if start.index <= index), None)
+        return next((term_start.term for term_start in reversed(self.term_starts) if term_start.index <= index), None)
 
     def term_ranges(self) -> dict[int, range]:
         """Return the indexes of the entries of each term."""
-        ends = [start.index for start in self.term_starts[1:]] + [self.last_index + 1]
-        return {start.term: range(start.index, end) for start, end in zip(self.term_starts, ends, strict=True)}
+        end_indexes = [start.index for start in self.term_starts[1:]] + [self.last_index + 1]
+        return {start.term: range(start.index, end) for start, end in zip(self.term_starts, end_indexes, strict=True)}
 
 
 def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
@@ -63,9 +63,9 @@ def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, c
     `commit_index` is the follower's. The chains of both outlines are those at `compared_index`. The result 0 is final
     only if that index is `last_shared_index`.
     """
-    leader_starts = {start.term: start for start in leader.term_starts}
+    leader_term_starts = {start.term: start for start in leader.term_starts}
     for follower_start in follower.term_starts:
-        leader_start = leader_starts.get(follower_start.term, follower_start)
+        leader_start = leader_term_starts.get(follower_start.term, follower_start)
         if follower_start != leader_start and UNKNOWN_CHAIN not in (follower_start.chain, leader_start.chain):
             return follower_start.index
     if _lacks_entry(leader, commit_index, follower.term_at(commit_index)):

@@ -33,27 +33,29 @@ class Membership:
 
     __slots__ = ("_history", "_member_ids", "configuration", "outgoing", "voters")
 
-    def __init__(self, recovered: tuple[tuple[int, bytes], ...]) -> None:
-        self._history = [ConfigurationEntry(index, unpack_configuration(payload)) for index, payload in recovered]
-        self._activate()
+    def __init__(self, stored_configurations: tuple[tuple[int, bytes], ...]) -> None:
+        self._history = [
+            ConfigurationEntry(index, unpack_configuration(payload)) for index, payload in stored_configurations
+        ]
+        self._activate_latest()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Activate `configuration`, which was appended at `index`."""
         assert not self._history or self._history[-1].entry_index < index, "configurations are appended in order"
         self._history.append(ConfigurationEntry(index, configuration))
-        self._activate()
+        self._activate_latest()
 
     def truncate(self, first_index: int) -> None:
         """Drop the configurations from index `first_index` on."""
         while self._history and self._history[-1].entry_index >= first_index:
             self._history.pop()
-        self._activate()
+        self._activate_latest()
 
     def install_snapshot(self, index: int, configuration: Configuration) -> None:
         """Replace the configurations up to `index` with a snapshot's configuration. Later configurations are kept."""
         later_configurations = [entry for entry in self._history if entry.entry_index > index]
         self._history = [ConfigurationEntry(index, configuration), *later_configurations]
-        self._activate()
+        self._activate_latest()
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration in force after the entry at `index`."""
@@ -93,15 +95,15 @@ class Membership:
 
     def peer_ids(self, node_id: int) -> tuple[int, ...]:
         """All nodes but `node_id` that receive entries."""
-        ids = [member.node_id for member in self.configuration.members]
-        return tuple([member for member in ids if member != node_id])
+        member_ids = [member.node_id for member in self.configuration.members]
+        return tuple([member for member in member_ids if member != node_id])
 
     def other_voters(self, node_id: int) -> tuple[int, ...]:
         """All nodes but `node_id` whose vote counts."""
-        ids = dict.fromkeys((*self.voters, *self.outgoing))
-        return tuple([voter for voter in ids if voter != node_id])
+        voter_ids = dict.fromkeys((*self.voters, *self.outgoing))
+        return tuple([voter for voter in voter_ids if voter != node_id])
 
-    def _activate(self) -> None:
+    def _activate_latest(self) -> None:
         self.configuration = self._history[-1].configuration if self._history else Configuration()
         self._member_ids = frozenset([member.node_id for member in self.configuration.members])
         self.voters = self.configuration.voters

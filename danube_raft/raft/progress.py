@@ -82,7 +82,7 @@ class PeerProgress:
         else:
             self.paused = True
 
-    def on_ack(self, match_index: int, counted: bool) -> None:
+    def on_ack(self, match_index: int, counts_for_quorum: bool) -> None:
         """The peer's log matches up to `match_index`."""
         # An ack below the probed entry is stale, and does not show where the logs diverge.
         if self.state == PROBE and match_index >= self.next_index - 1:
@@ -90,7 +90,7 @@ class PeerProgress:
             self.paused = False
         self.match_index = max(self.match_index, match_index)
         self.next_index = max(self.next_index, self.match_index + 1)
-        if counted:
+        if counts_for_quorum:
             self.quorum_match_index = max(self.quorum_match_index, match_index)
         while self.inflight and self.inflight[0].last_index <= match_index:
             self.inflight_bytes -= self.inflight.popleft().size_bytes

@@ -2,7 +2,7 @@
 
 See §6 of the Raft paper and §4.3 of the Raft dissertation.
 
-- A decision requires a majority of `voters` and, if `outgoing` is not empty, also a majority of `outgoing`.
+- A decision requires a majority of `voters` and, if `outgoing_voters` is not empty, also a majority of that set.
 - Nodes in neither set, such as learners and removed nodes, do not count.
 - Values are recorded per node, so a duplicate message does not count as a second vote.
 - An empty set of voters has no quorum. Otherwise a node without a configuration would be its own majority.
@@ -17,27 +17,27 @@ LOST = "lost"
 PENDING = "open"
 
 
-def quorum_value(voters: tuple[int, ...], outgoing: tuple[int, ...], values: Mapping[int, int]) -> int:
+def quorum_value(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], values: Mapping[int, int]) -> int:
     """The highest value that a quorum has reached. A voter without a value counts as 0."""
     incoming_value = _majority_value(voters, values)
-    return min(incoming_value, _majority_value(outgoing, values)) if outgoing else incoming_value
+    return min(incoming_value, _majority_value(outgoing_voters, values)) if outgoing_voters else incoming_value
 
 
-def tally(voters: tuple[int, ...], outgoing: tuple[int, ...], votes: Mapping[int, bool]) -> str:
+def tally(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:
     """WON, LOST (no majority is possible any more) or OPEN."""
     results = {_tally_majority(voters, votes)}
-    if outgoing:
-        results.add(_tally_majority(outgoing, votes))
+    if outgoing_voters:
+        results.add(_tally_majority(outgoing_voters, votes))
     if LOST in results:
         return LOST
     return PENDING if PENDING in results else WON
 
 
-def first_quorum(voters: tuple[int, ...], outgoing: tuple[int, ...], order: Sequence[int]) -> set[int]:
-    """The earliest nodes in `order` that together form a quorum."""
+def first_quorum(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], ranked_nodes: Sequence[int]) -> set[int]:
+    """The earliest nodes in `ranked_nodes` that together form a quorum."""
     members: set[int] = set()
-    for group in (voters, outgoing):
-        members.update([node for node in order if node in group][: len(group) // 2 + 1])
+    for voter_set in (voters, outgoing_voters):
+        members.update([node for node in ranked_nodes if node in voter_set][: len(voter_set) // 2 + 1])
     return members
 
 

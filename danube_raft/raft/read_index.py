@@ -90,5 +90,5 @@ class ReadRounds:
 
     def fail_all(self) -> list[tuple[ReadId, int]]:
         """Fail all pending reads with -1, because this node is no longer the leader."""
-        ids = [read_id for read_round in self._rounds for read_id in read_round.read_ids] + self._next_round_reads
-        return [(read_id, NOT_LEADER) for read_id in ids]
+        read_ids = [read_id for read_round in self._rounds for read_id in read_round.read_ids] + self._next_round_reads
+        return [(read_id, NOT_LEADER) for read_id in read_ids]

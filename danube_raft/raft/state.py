@@ -151,11 +151,11 @@ class RaftState:
         self.leader_commit = 0
         self.election_at = NEVER
         self.votes: dict[int, bool] = {}
-        self.vote_seq = 0
+        self.vote_write_seq = 0
         self.timed_out_elections = 0
         self.election_timeout_ms = 0
         self.restart_election_timer()
-        self.election_at = now + self._first_timeout_ms()
+        self.election_at = now + self._first_election_timeout_ms()
         if passive and self.membership.was_always_sole_voter(node_id):
             # This node alone is a quorum, and no other node can ever overwrite its log: all of it is committed.
             self.verified_index = recovered.last_index
@@ -182,7 +182,7 @@ class RaftState:
         self.election_timeout_ms = self.random.randrange(config.election_min_ms, config.election_max_ms + 1)
         self.election_at = self.now + self.election_timeout_ms
 
-    def _first_timeout_ms(self) -> int:
+    def _first_election_timeout_ms(self) -> int:
         """The first election timeout after startup, which is shorter than later timeouts.
 
         A running leader will have connected and sent a message by then. Even if it has not, this node's Pre-Vote does
@@ -240,9 +240,9 @@ class RaftState:
 
     def send_when_durable(self, receiver: int, message: peer.Message) -> None:
         """Send `message` once everything that this node has accepted so far is durable."""
-        outgoing = PeerMessage(receiver, self.term, message)
-        if not self.writes.hold_until_durable(outgoing):
-            self.messages.append(outgoing)
+        peer_message = PeerMessage(receiver, self.term, message)
+        if not self.writes.hold_until_durable(peer_message):
+            self.messages.append(peer_message)
 
     # ---------------------------------------------------------------- term and role
 
@@ -326,10 +326,13 @@ class RaftState:
         self.commit_to(index)
         self.delivery.skip_to(index)
 
-    def finish_install(self, seq: int) -> None:
-        """Writes up to `seq` are durable. If one installed a snapshot, make the log start after the snapshot."""
+    def finish_install(self, durable_seq: int) -> None:
+        """Writes up to `durable_seq` are durable.
+
+        If one installed a snapshot, make the log start after the snapshot.
+        """
         snapshot = self.pending_snapshot
-        if snapshot is None or snapshot.seq > seq:
+        if snapshot is None or snapshot.seq > durable_seq:
             return
         self.pending_snapshot = None
         self.resume_election_timer()

@@ -48,11 +48,11 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
     `include_unreported`: include voters that have not reported their disk space in this term.
     """
     leader_state = state.as_leader
-    accepted_reports = (False, None) if include_unreported else (False,)
+    accepted_low_space_values = (False, None) if include_unreported else (False,)
     candidates = [
         peer_id
         for peer_id, progress in leader_state.peers.items()
-        if progress.low_space in accepted_reports and _is_eligible(state, leader_state, peer_id)
+        if progress.low_space in accepted_low_space_values and _is_eligible(state, leader_state, peer_id)
     ]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
     # eligible, but is only being probed.

@@ -37,16 +37,16 @@ class HeldMessage(NamedTuple):
     """A message that is sent when write `seq` is durable."""
 
     seq: int
-    outgoing: PeerMessage
+    peer_message: PeerMessage
 
 
 class LogWrites:
     """The next write, the writes in progress, and the held messages."""
 
     __slots__ = (
-        "_entries",
-        "_entries_bytes",
         "_hard_state",
+        "_pending_bytes",
+        "_pending_entries",
         "_truncate_from",
         "durable_index",
         "durable_seq",
@@ -64,8 +64,8 @@ class LogWrites:
         self.inflight: deque[InflightWrite] = deque()
         self.held_messages: deque[HeldMessage] = deque()
         self.unacked_bytes = 0
-        self._entries: list[Entry] = []
-        self._entries_bytes = 0
+        self._pending_entries: list[Entry] = []
+        self._pending_bytes = 0
         self._truncate_from = 0
         self._hard_state: HardState | None = None
         self.is_dirty = False
@@ -74,19 +74,19 @@ class LogWrites:
     def append(self, entry: Entry) -> None:
         """Add `entry` to the next write."""
         self.is_dirty = True
-        self._entries.append(entry)
+        self._pending_entries.append(entry)
         size = len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        self._entries_bytes += size
+        self._pending_bytes += size
         self.unacked_bytes += size
 
     def truncate(self, first_index: int) -> None:
         """Drop the log from `first_index` on. Its entries on disk are no longer part of the log."""
-        retained_entries = [entry for entry in self._entries if entry.index < first_index]
+        retained_entries = [entry for entry in self._pending_entries if entry.index < first_index]
         dropped_bytes = sum(
-            len(entry.payload) + ENTRY_OVERHEAD_BYTES for entry in self._entries[len(retained_entries) :]
+            len(entry.payload) + ENTRY_OVERHEAD_BYTES for entry in self._pending_entries[len(retained_entries) :]
         )
-        self._entries = retained_entries
-        self._entries_bytes -= dropped_bytes
+        self._pending_entries = retained_entries
+        self._pending_bytes -= dropped_bytes
         self.unacked_bytes -= dropped_bytes
         self.is_dirty = True
         if not retained_entries:
@@ -103,16 +103,20 @@ class LogWrites:
         """The seq of the write after which everything accepted so far is durable."""
         return self.seq + 1 if self.is_dirty else self.seq
 
-    def hold_until_durable(self, outgoing: PeerMessage) -> bool:
-        """Hold `outgoing` until everything accepted so far is durable. Returns False if no wait is needed."""
+    def hold_until_durable(self, message: PeerMessage) -> bool:
+        """Hold `message` until everything accepted so far is durable. Returns False if no wait is needed."""
         seq = self.barrier_seq
         if seq <= self.durable_seq:
             return False
         if self.held_messages:
-            last = self.held_messages[-1]
-            if last.seq == seq and last.outgoing.receiver == outgoing.receiver and _supersedes(outgoing, last.outgoing):
+            last_held = self.held_messages[-1]
+            if (
+                last_held.seq == seq
+                and last_held.peer_message.receiver == message.receiver
+                and _supersedes(message, last_held.peer_message)
+            ):
                 self.held_messages.pop()
-        self.held_messages.append(HeldMessage(seq, outgoing))
+        self.held_messages.append(HeldMessage(seq, message))
         return True
 
     def drop_held_messages(self) -> None:
@@ -122,10 +126,10 @@ class LogWrites:
     def issue_write(self, now: int, last_index: int) -> local.Write:
         """The next write, if `is_dirty`."""
         self.seq += 1
-        write = local.Write(self.seq, self._truncate_from, tuple(self._entries), self._hard_state)
-        self.inflight.append(InflightWrite(self.seq, last_index, self._truncate_from, self._entries_bytes, now))
-        self._entries.clear()
-        self._entries_bytes = 0
+        write = local.Write(self.seq, self._truncate_from, tuple(self._pending_entries), self._hard_state)
+        self.inflight.append(InflightWrite(self.seq, last_index, self._truncate_from, self._pending_bytes, now))
+        self._pending_entries.clear()
+        self._pending_bytes = 0
         self._truncate_from = 0
         self._hard_state = None
         self.is_dirty = False
@@ -168,16 +172,16 @@ class LogWrites:
         self.durable_index = last_index
         released_messages: list[PeerMessage] = []
         while self.held_messages and self.held_messages[0].seq <= seq:
-            released_messages.append(self.held_messages.popleft().outgoing)
+            released_messages.append(self.held_messages.popleft().peer_message)
         return released_messages
 
-    def is_stalled(self, now: int, limit_ms: int) -> bool:
-        """Whether the disk has not acknowledged the oldest write for longer than `limit_ms`."""
-        return bool(self.inflight) and now - self.inflight[0].issued_at > limit_ms
+    def is_stalled(self, now: int, timeout_ms: int) -> bool:
+        """Whether the disk has not acknowledged the oldest write for longer than `timeout_ms`."""
+        return bool(self.inflight) and now - self.inflight[0].issued_at > timeout_ms
 
 
-def _supersedes(outgoing: PeerMessage, earlier: PeerMessage) -> bool:
-    """Whether `outgoing` makes `earlier`, which is held for the same write, redundant."""
-    if isinstance(outgoing.message, AppendReply) and isinstance(earlier.message, AppendReply):
-        return outgoing.message.match_index >= earlier.message.match_index
-    return outgoing == earlier
+def _supersedes(newer: PeerMessage, older: PeerMessage) -> bool:
+    """Whether `newer` makes `older`, which is held for the same write, redundant."""
+    if isinstance(newer.message, AppendReply) and isinstance(older.message, AppendReply):
+        return newer.message.match_index >= older.message.match_index
+    return newer == older

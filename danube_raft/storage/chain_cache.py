@@ -21,7 +21,7 @@ from hashlib import blake2b
 
 from danube_raft.storage.entry_format import CHAIN_BYTES, fingerprint
 
-MIN_ENTRY_BYTES = 16 << 10
+MIN_CACHED_ENTRY_BYTES = 16 << 10
 """Smaller entries are not cached, because hashing them costs little more than a lookup."""
 
 
@@ -30,13 +30,13 @@ def key(index: int) -> bytes:
     return b"chain/" + index.to_bytes(8, "big")
 
 
-def encode(data: bytes, chain: bytes) -> bytes:
-    """The value that caches `chain` as the hash of the stored entry `data`."""
-    return chain + blake2b(fingerprint(data) + chain, digest_size=CHAIN_BYTES).digest()
+def encode(encoded_entry: bytes, chain: bytes) -> bytes:
+    """The value that caches `chain` as the hash of the stored entry `encoded_entry`."""
+    return chain + blake2b(fingerprint(encoded_entry) + chain, digest_size=CHAIN_BYTES).digest()
 
 
-def decode(data: bytes, value: bytes | None) -> bytes | None:
-    """The hash of the CRC-verified entry `data`, or None if `value` is corrupt or belongs to another entry."""
-    if value is None or value != encode(data, value[:CHAIN_BYTES]):
+def decode(encoded_entry: bytes, cached_value: bytes | None) -> bytes | None:
+    """The hash of a CRC-verified entry, or None if `cached_value` is corrupt or belongs to another entry."""
+    if cached_value is None or cached_value != encode(encoded_entry, cached_value[:CHAIN_BYTES]):
         return None
-    return value[:CHAIN_BYTES]
+    return cached_value[:CHAIN_BYTES]

@@ -39,7 +39,7 @@ from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
 from danube_raft.storage.files import DISK, exists, make_private
 from danube_raft.storage.locked_dir import LockedDir
-from danube_raft.storage.ownership import is_shared
+from danube_raft.storage.ownership import is_system_or_home_dir
 from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
 from danube_raft.storage.set_aside import TEMP_DIR_NAME, set_aside
 from danube_raft.wire.credentials import KEY_BYTES, public_key
@@ -50,7 +50,7 @@ FORMAT = 3
 NODE_ID_LIMIT = 1 << 53
 """Node IDs are positive and below this limit, so that JSON parsers in every language represent them exactly."""
 
-FOUNDING_MAX_BYTES = 8192
+MAX_FOUNDING_RECORD_BYTES = 8192
 """Maximum size of the packed configuration in a founding record: seven members with the longest allowed names."""
 MAX_PREVIOUS_IDS = 16
 MAX_ID_CHANGES = 2
@@ -82,11 +82,11 @@ _NODE_FILES = _STATE_FILES | {
     SET_ASIDE, TEMP_DIR_NAME,
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""
-_FIRST_CREATED_FILES = frozenset(
+_NODE_MARKER_FILES = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERED_DIR, RECOVERED_TEMP_DIR)
 )
 """Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
-_FORMAT_REMEDY = (
+_FORMAT_FILE_REMEDY = (
     "restore the file from a copy, or move everything out of the directory and restart the node, which then "
     "joins its cluster as a new member"
 )
@@ -148,25 +148,25 @@ class DataDir(LockedDir):
         with self._convert_errors("open it"):
             if exists(self.path / ETCD_DATABASE):
                 return self.path
-            member = self.path / "member"
+            member_dir = self.path / "member"
             try:
-                if exists(member / "snap") or exists(member / "wal"):
-                    return member
+                if exists(member_dir / "snap") or exists(member_dir / "wal"):
+                    return member_dir
             except PermissionError:
                 # etcd makes the directory private, and often runs as another user.
-                return member
+                return member_dir
         with suppress(OSError):
             return next((child / "member" for child in sorted(self.path.iterdir()) if _is_etcd_dir(child)), None)
         return None
 
-    def etcd_data_error(self, member: Path) -> ConfigInvalid:
+    def etcd_data_error(self, member_dir: Path) -> ConfigInvalid:
         """The error for an attempt to create a store beside etcd's directory `member`."""
         return ConfigInvalid(
-            f"data_dir = {str(self.path)!r} holds the data of etcd ({member}), and a new store there would start "
+            f"data_dir = {str(self.path)!r} holds the data of etcd ({member_dir}), and a new store there would start "
             "without etcd's keys and users. To convert the data, stop etcd and run `danube-raft node recover --from "
-            f"{shlex.quote(str(member / ETCD_DATABASE))} --data-dir NEW_DIRECTORY` on one host, then start the node "
-            "with that directory. If etcd has several members, convert a file from `etcdctl snapshot save` instead. "
-            "For a node that joins a cluster, or for an empty store, choose an empty data_dir"
+            f"{shlex.quote(str(member_dir / ETCD_DATABASE))} --data-dir NEW_DIRECTORY` on one host, then start the "
+            "node with that directory. If etcd has several members, convert a file from `etcdctl snapshot save` "
+            "instead. For a node that joins a cluster, or for an empty store, choose an empty data_dir"
         )
 
     def acquire(
@@ -179,25 +179,25 @@ class DataDir(LockedDir):
 
         Raises DataDirInUse, ConfigInvalid, DiskFailed, NewerFormat or Corrupt.
         """
-        assert self._lock is None, "the data directory is already locked"
+        assert self._lock_fd is None, "the data directory is already locked"
         with self._convert_errors("create or open it"):
-            descriptor = self._open_lock()
-        with self._locked(descriptor, wait_ms):
-            os.set_inheritable(descriptor, inheritable)
-            self._addresses = raft_address, client_address
+            lock_fd = self._open_lock_file()
+        with self._locked(lock_fd, wait_ms):
+            os.set_inheritable(lock_fd, inheritable)
+            self._node_addresses = raft_address, client_address
             self._check_format()
-            self._write_holder(0)
+            self._write_lock_holder(0)
 
     def read_identity(self) -> SavedIdentity | None:
         """Read the node's identity, or return None in a new directory. Raises Corrupt."""
         fields = self._read_json("identity.json")
         if fields is None:
-            epoch = self._read_json("boot_epoch.json")
-            if exists(self.log_path) or (epoch is not None and epoch["boot_epoch"] != 0):
+            epoch_fields = self._read_json("boot_epoch.json")
+            if exists(self.log_path) or (epoch_fields is not None and epoch_fields["boot_epoch"] != 0):
                 raise self._corrupt_error("identity.json", "is missing, but the node was started before")
             return None
-        replaces, renewed_at = tuple(fields["replaces"]), tuple(fields["renewed_at"])
-        return SavedIdentity(fields["node_id"], fields["cluster_id"], replaces, renewed_at, fields["key"])
+        previous_ids, id_change_times = tuple(fields["replaces"]), tuple(fields["renewed_at"])
+        return SavedIdentity(fields["node_id"], fields["cluster_id"], previous_ids, id_change_times, fields["key"])
 
     def load_or_create_identity(self, random_below: Callable[[int], int]) -> SavedIdentity:
         """Read the node's identity. In a new directory, create an identity with a random node ID.
@@ -212,7 +212,7 @@ class DataDir(LockedDir):
             self._mark_file().create(durable_mark.initial_slots(DurableMark()))
             self._save_identity(identity)
         else:
-            self._write_holder(identity.node_id)
+            self._write_lock_holder(identity.node_id)
         return identity
 
     def read_secret_key(self) -> bytes:
@@ -255,29 +255,31 @@ class DataDir(LockedDir):
         reach the other members without a log and never initializes a log of its own. Durable on return. Raises
         DiskFailed if the disk has forced too many ID changes.
         """
-        recent_changes = tuple(
+        recent_id_changes = tuple(
             changed_at for changed_at in old_identity.renewed_at if abs(wall_ms - changed_at) < ID_CHANGE_WINDOW_MS
         )
-        if len(recent_changes) >= MAX_ID_CHANGES:
+        if len(recent_id_changes) >= MAX_ID_CHANGES:
             raise DiskFailed(
-                f"the disk of {self.path} is faulty: it has lost this node's data {len(recent_changes) + 1} times "
+                f"the disk of {self.path} is faulty: it has lost this node's data {len(recent_id_changes) + 1} times "
                 "within an hour. Start the node with an empty data directory on another disk"
             )
         new_identity = SavedIdentity(
             1 + random_below(NODE_ID_LIMIT - 1),
             old_identity.cluster_id,
             (old_identity.node_id, *old_identity.replaces)[:MAX_PREVIOUS_IDS],
-            renewed_at=(wall_ms, *recent_changes),
+            renewed_at=(wall_ms, *recent_id_changes),
             key=self._generate_key(random_below),
         )
-        packed = pack_configuration(Configuration(configuration.members))
-        learner = False
+        packed_configuration = pack_configuration(Configuration(configuration.members))
+        is_learner = False
         with suppress(Corrupt):
-            old_record = self.read_founding()
-            learner = old_record is not None and old_record.learner
+            old_founding_record = self.read_founding_record()
+            is_learner = old_founding_record is not None and old_founding_record.learner
         # Save the new ID first, because under the old ID this record would make the node initialize an empty log.
-        self._save_identity(new_identity, has_founding=True)
-        self._write_founding(FoundingRecord(old_identity.cluster_id, old_identity.node_id, packed, wall_ms, learner))
+        self._save_identity(new_identity, has_founding_record=True)
+        self._write_founding_record(
+            FoundingRecord(old_identity.cluster_id, old_identity.node_id, packed_configuration, wall_ms, is_learner)
+        )
         # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
         mark = self._mark_file().read_mark()
@@ -296,10 +298,10 @@ class DataDir(LockedDir):
     def set_aside(self) -> None:
         """Set aside all persistent node state, so that the directory counts as new. Durable on return."""
         with self._convert_errors("read it"):
-            names = {file.name for file in self.path.iterdir()} & _STATE_FILES
+            state_file_names = {file.name for file in self.path.iterdir()} & _STATE_FILES
         # While any of the last three remains, `identity` does not mistake the directory for a new one.
-        moved_last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in names]
-        set_aside(self.path, [*sorted(names.difference(moved_last)), *moved_last])
+        names_to_move_last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in state_file_names]
+        set_aside(self.path, [*sorted(state_file_names.difference(names_to_move_last)), *names_to_move_last])
 
     def join_cluster(self, cluster_id: int) -> SavedIdentity:
         """Make the node a member of `cluster_id`; durable on return. A node never changes its cluster."""
@@ -307,16 +309,16 @@ class DataDir(LockedDir):
         assert identity is not None, "a node has an identity before it joins a cluster"
         assert cluster_id > 0
         assert identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
-        founding = self.read_founding()
-        assert founding is None or founding.cluster_id == cluster_id, (
+        founding_record = self.read_founding_record()
+        assert founding_record is None or founding_record.cluster_id == cluster_id, (
             "a node joins only the cluster of its founding record"
         )
         new_identity = identity._replace(cluster_id=cluster_id)
         if new_identity != identity:
-            self._save_identity(new_identity, has_founding=founding is not None)
+            self._save_identity(new_identity, has_founding_record=founding_record is not None)
         return new_identity
 
-    def read_founding(self) -> FoundingRecord | None:
+    def read_founding_record(self) -> FoundingRecord | None:
         """Read the founding record of this node, or return None if it has none. Raises Corrupt."""
         fields = self._read_json("founding.json")
         if fields is None:
@@ -332,7 +334,7 @@ class DataDir(LockedDir):
             fields["cluster_id"], fields["initialiser"], configuration, fields["wall_ms"], fields["learner"]
         )
 
-    def save_founding(self, founding: FoundingRecord) -> None:
+    def save_founding_record(self, founding_record: FoundingRecord) -> None:
         """Save the founding record, replacing any earlier record. Durable on return.
 
         The node must not belong to a cluster yet.
@@ -340,12 +342,12 @@ class DataDir(LockedDir):
         identity = self.read_identity()
         assert identity is not None, "a founding record requires an identity"
         assert identity.cluster_id == 0, "a cluster member never saves a new founding record"
-        self._write_founding(founding)
+        self._write_founding_record(founding_record)
 
-    def _write_founding(self, founding: FoundingRecord) -> None:
-        assert len(founding.configuration) <= FOUNDING_MAX_BYTES
-        text = base64.b64encode(founding.configuration).decode()
-        self._write_json("founding.json", {**founding._asdict(), "configuration": text})
+    def _write_founding_record(self, founding_record: FoundingRecord) -> None:
+        assert len(founding_record.configuration) <= MAX_FOUNDING_RECORD_BYTES
+        configuration_base64 = base64.b64encode(founding_record.configuration).decode()
+        self._write_json("founding.json", {**founding_record._asdict(), "configuration": configuration_base64})
 
     def read_boot_epoch(self) -> int:
         """Read the number of times that the node has been started. Requires an identity. Raises Corrupt."""
@@ -364,9 +366,9 @@ class DataDir(LockedDir):
     def _mark_file(self) -> MarkFile:
         return MarkFile(self.path / durable_mark.FILE_NAME)
 
-    def _save_identity(self, identity: SavedIdentity, has_founding: bool = False) -> None:
-        self._write_json("identity.json", {**identity._asdict(), "promised": has_founding})
-        self._write_holder(identity.node_id)
+    def _save_identity(self, identity: SavedIdentity, has_founding_record: bool = False) -> None:
+        self._write_json("identity.json", {**identity._asdict(), "promised": has_founding_record})
+        self._write_lock_holder(identity.node_id)
 
     def _check_format(self) -> None:
         if any(exists(self.path / name) for name in (RECOVERED_DIR, RECOVERED_TEMP_DIR)):
@@ -374,12 +376,12 @@ class DataDir(LockedDir):
         try:
             fields = self._read_json("format.json")
         except Corrupt as error:
-            raise Corrupt(f"{error.message}; {_FORMAT_REMEDY}") from None
+            raise Corrupt(f"{error.message}; {_FORMAT_FILE_REMEDY}") from None
         if fields is None:
             existing_names = [name for name in ("identity.json", "boot_epoch.json", "log") if exists(self.path / name)]
             if existing_names:
                 raise self._corrupt_error(
-                    "format.json", f"is missing, but {existing_names[0]} exists; {_FORMAT_REMEDY}"
+                    "format.json", f"is missing, but {existing_names[0]} exists; {_FORMAT_FILE_REMEDY}"
                 )
             self._write_json("format.json", {"format": FORMAT})
             return
@@ -391,7 +393,7 @@ class DataDir(LockedDir):
         if version > FORMAT:
             raise newer_format_error(f"data directory {self.path}", version, FORMAT)
 
-    def _open_lock(self) -> int:
+    def _open_lock_file(self) -> int:
         """Open the lock file, creating the directory if necessary.
 
         The directory is restricted to its owner unless it also contains unrelated files or is a system directory: a
@@ -402,7 +404,7 @@ class DataDir(LockedDir):
         names = {file.name for file in self.path.iterdir()}
         foreign_names = (
             sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE})
-            if not names & _FIRST_CREATED_FILES
+            if not names & _NODE_MARKER_FILES
             else []
         )
         if foreign_names:
@@ -410,7 +412,7 @@ class DataDir(LockedDir):
                 f"data_dir = {str(self.path)!r} contains {foreign_names[0]!r} but is not a node's data directory; "
                 "choose a dedicated directory"
             )
-        if names <= _NODE_FILES and not is_shared(self.path):
+        if names <= _NODE_FILES and not is_system_or_home_dir(self.path):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:
             make_private(self.path / name)

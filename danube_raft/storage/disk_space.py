@@ -27,9 +27,9 @@ def free_bytes(path: Path) -> int:
     return stats.f_bavail * stats.f_frsize
 
 
-def reclaim_space(data_dir: Path, enough_bytes: int) -> int:
+def reclaim_space(data_dir: Path, min_free_bytes: int) -> int:
     """Return the free bytes in `data_dir`, first deleting set-aside files if space is short. Raises DiskFailed."""
-    if free_bytes(data_dir) < enough_bytes:
+    if free_bytes(data_dir) < min_free_bytes:
         shutil.rmtree(data_dir / set_aside.DIR_NAME, ignore_errors=True)
     return free_bytes(data_dir)
 

@@ -37,8 +37,8 @@ SLOT_BYTES = 512
 SLOT_OFFSETS = (0, 4_096)
 """Offsets of the two slots in the file, in separate disk blocks."""
 
-_FIELDS = struct.Struct(f">BQQQQQ{CHAIN_BYTES}sQQQ")
-_CRC = struct.Struct(">I")
+_SLOT_STRUCT = struct.Struct(f">BQQQQQ{CHAIN_BYTES}sQQQ")
+_CRC_STRUCT = struct.Struct(">I")
 
 
 class DurableMark(NamedTuple):
@@ -64,22 +64,26 @@ class Slot(NamedTuple):
 
 def encode(seq: int, mark: DurableMark) -> bytes:
     """Pack a mark into the bytes of a slot."""
-    fields = _FIELDS.pack(
+    fields = _SLOT_STRUCT.pack(
         FORMAT, seq, mark.node_id, mark.cluster_id, *mark.position, *mark.hard_state, mark.commit_index
     )
-    body = fields.ljust(SLOT_BYTES - _CRC.size, b"\0")
-    return body + _CRC.pack(crc32(body))
+    body = fields.ljust(SLOT_BYTES - _CRC_STRUCT.size, b"\0")
+    return body + _CRC_STRUCT.pack(crc32(body))
 
 
 def decode(slot: bytes) -> tuple[int, DurableMark] | None:
     """Unpack a slot into (seq, mark), or return None if it is corrupt. Raises NewerFormat."""
-    body = slot[: -_CRC.size]
-    if len(slot) != SLOT_BYTES or slot[-_CRC.size :] != _CRC.pack(crc32(body)) or body[0] == 0:
+    body = slot[: -_CRC_STRUCT.size]
+    if len(slot) != SLOT_BYTES or slot[-_CRC_STRUCT.size :] != _CRC_STRUCT.pack(crc32(body)) or body[0] == 0:
         return None
     if body[0] != FORMAT:
         raise newer_format_error("the durable mark", body[0], FORMAT)
-    _, seq, node_id, cluster_id, index, term, chain, hard_term, vote, commit = _FIELDS.unpack_from(body)
-    return seq, DurableMark(LogPosition(index, term, chain), HardState(hard_term, vote), node_id, cluster_id, commit)
+    _, seq, node_id, cluster_id, index, term, chain, hard_state_term, vote, commit_index = _SLOT_STRUCT.unpack_from(
+        body
+    )
+    return seq, DurableMark(
+        LogPosition(index, term, chain), HardState(hard_state_term, vote), node_id, cluster_id, commit_index
+    )
 
 
 def initial_slots(mark: DurableMark) -> tuple[bytes, bytes]:
@@ -100,17 +104,17 @@ def newest_slot(slots: tuple[bytes, bytes]) -> Slot | None:
 class MarkFile:
     """The two slots in the file `path`. After the first DiskFailed, every method raises it again, until `close`."""
 
-    def __init__(self, path: str | Path, files: FileSystem = DISK) -> None:
+    def __init__(self, path: str | Path, file_system: FileSystem = DISK) -> None:
         self._path = Path(path)
-        self._files = files
+        self._file_system = file_system
         self._file: WritableFile | None = None
-        self._failure = ""
+        self._failure_message = ""
 
     def read_slots(self) -> tuple[bytes, bytes] | None:
         """Read both slots, unchecked; None if the file does not exist."""
         with self._convert_errors("read"):
             try:
-                file = self._files.source(self._path).open("rb")
+                file = self._file_system.source(self._path).open("rb")
             except FileNotFoundError:
                 return None
             with file:
@@ -128,20 +132,20 @@ class MarkFile:
         """Create the file with these slots and replace any earlier one; durable on return."""
         with self._convert_errors("create"):
             self._close_file()
-            self._files.write_atomically(self._path, *zip(SLOT_OFFSETS, slots, strict=True))
+            self._file_system.write_atomically(self._path, *zip(SLOT_OFFSETS, slots, strict=True))
 
     def write(self, slot_index: int, slot: bytes) -> None:
         """Replace slot 0 or 1; durable on return."""
         with self._convert_errors("write"):
             if self._file is None:
-                self._file = self._files.open(self._path)
+                self._file = self._file_system.open(self._path)
             self._file.write(slot, SLOT_OFFSETS[slot_index])
             self._file.sync()
 
     def close(self) -> None:
         """Close the file. Idempotent."""
         self._close_file()
-        self._failure = ""
+        self._failure_message = ""
 
     def _close_file(self) -> None:
         file, self._file = self._file, None
@@ -155,10 +159,10 @@ class MarkFile:
         An fsync is never retried, because the kernel may drop the data after a failed fsync and report the next fsync
         as successful.
         """
-        if self._failure:
-            raise DiskFailed(f"cannot {operation} the durable mark after an earlier failure ({self._failure})")
+        if self._failure_message:
+            raise DiskFailed(f"cannot {operation} the durable mark after an earlier failure ({self._failure_message})")
         try:
             yield
         except OSError as error:
-            self._failure = f"cannot {operation} the durable mark {self._path}: {describe_os_error(error)}"
-            raise disk_error(error, self._failure) from None
+            self._failure_message = f"cannot {operation} the durable mark {self._path}: {describe_os_error(error)}"
+            raise disk_error(error, self._failure_message) from None

@@ -39,7 +39,7 @@ def newer_format_error(subject: str, version: int, max_version: int) -> NewerFor
 
 _HEADER = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
 _CRC = struct.Struct(">I")
-MIN_BYTES = _HEADER.size + _CRC.size
+MIN_ENCODED_BYTES = _HEADER.size + _CRC.size
 """Size of an entry without payload: the overhead of the format."""
 
 
@@ -80,9 +80,11 @@ def verify(index: int, data: bytes) -> EntryHeader:
     whole log fast. Raises NewerFormat or Corrupt.
     """
     if not data or data[0] != FORMAT:
-        _reject_format(index, data)
-    if len(data) < MIN_BYTES:
-        raise Corrupt(f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_BYTES}")
+        _raise_format_error(index, data)
+    if len(data) < MIN_ENCODED_BYTES:
+        raise Corrupt(
+            f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_ENCODED_BYTES}"
+        )
     body = memoryview(data)[: -_CRC.size]
     if crc32(body, index & 0xFFFFFFFF) != _CRC.unpack_from(data, len(data) - _CRC.size)[0]:
         raise Corrupt(f"log entry {index} does not match its checksum")
@@ -107,7 +109,7 @@ def decode(index: int, data: bytes) -> tuple[Entry, bytes]:
     return Entry(index, term, kind, stamp_ms, wall_ms, origin, extract_payload(data)), previous_chain
 
 
-def _reject_format(index: int, data: bytes) -> None:
+def _raise_format_error(index: int, data: bytes) -> None:
     if not data or data[0] == 0:
         raise Corrupt(f"log entry {index} is empty or zeroed")
     raise newer_format_error(f"log entry {index}", data[0], FORMAT)

@@ -20,7 +20,7 @@ from danube_raft.storage.ownership import describe_wrong_owner
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 PERMISSION_ERRNOS = (errno.EACCES, errno.EPERM)
-DISK_REMEDY = "check the disk and its free space"
+DISK_ERROR_REMEDY = "check the disk and its free space"
 OWNER_REMEDY = "run this as the owner of the files, or change their owner to this user (chown)"
 """An operator who has run a command as root may have left files that the node cannot open."""
 
@@ -38,7 +38,7 @@ def permission_remedy(path: str | Path | None) -> str:
 
 def describe_os_error(error: OSError) -> str:
     """The last part of an error message: the operating system's reason and the remedy."""
-    remedy = permission_remedy(error.filename) if error.errno in PERMISSION_ERRNOS else DISK_REMEDY
+    remedy = permission_remedy(error.filename) if error.errno in PERMISSION_ERRNOS else DISK_ERROR_REMEDY
     return f"{error.strerror or error}; {remedy}"
 
 
@@ -95,11 +95,11 @@ class WritableFile:
 
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`, in as many calls as needed."""
-        remaining = memoryview(data)
-        while remaining:
-            written = os.pwrite(self._descriptor, remaining, offset)
-            offset += written
-            remaining = remaining[written:]
+        unwritten_data = memoryview(data)
+        while unwritten_data:
+            written_bytes = os.pwrite(self._descriptor, unwritten_data, offset)
+            offset += written_bytes
+            unwritten_data = unwritten_data[written_bytes:]
             self.size = max(self.size, offset)
 
     def clear(self) -> None:

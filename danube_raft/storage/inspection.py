@@ -31,7 +31,7 @@ from danube_raft.wire.entry import Entry
 
 _ROCKSDICT_CONFIG = "rocksdict-config.json"
 """The file that rocksdict rewrites on every open. It is not linked, so a new file is written next to the links."""
-_SCRATCH_BYTES = 64 << 10
+_REQUIRED_TEMP_BYTES = 64 << 10
 """Disk space that opening the database needs in addition to the links, rounded up."""
 _SHARED_MEMORY_DIR = "/dev/shm"  # noqa: S108 -- the directory that is created there has a random name, and is private
 
@@ -72,15 +72,15 @@ class _InspectedDatabase(RocksDatabase):
 
     def __init__(self, path: str | Path, report_progress: Callable[[str], None]) -> None:
         super().__init__(path, report_progress)
-        self._links: tempfile.TemporaryDirectory[str] | None = None
+        self._symlink_dir: tempfile.TemporaryDirectory[str] | None = None
         self._truncation_offsets: dict[str, int] = {}
 
     def close(self) -> None:
         """Close the database and delete the links to its files."""
         super().close()
-        links, self._links = self._links, None
-        if links is not None:
-            links.cleanup()
+        symlink_dir, self._symlink_dir = self._symlink_dir, None
+        if symlink_dir is not None:
+            symlink_dir.cleanup()
 
     def _truncate_file(self, name: str, offset: int) -> None:
         """Record where to truncate a torn file.
@@ -89,51 +89,53 @@ class _InspectedDatabase(RocksDatabase):
         """
         self._truncation_offsets[name] = offset
 
-    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
+    def _open_rocksdb(self, options: rocksdict.Options, column_families: dict[str, rocksdict.Options]) -> Rdict:
         with convert_os_errors(self.path, "read"):
             files = [file for file in self.path.iterdir() if file.name != _ROCKSDICT_CONFIG]
             truncated_files = {
                 name: (self.path / name).read_bytes()[:offset] for name, offset in self._truncation_offsets.items()
             }
-        self._links = _create_link_dir(files, truncated_files)
-        return Rdict(self._links.name, options, families, AccessType.read_only(False))
+        self._symlink_dir = _create_symlink_dir(files, truncated_files)
+        return Rdict(self._symlink_dir.name, options, column_families, AccessType.read_only(False))
 
     def convert_error(self, error: Exception, operation: str) -> Fatal | None:
         """Convert an error, replacing the paths of the links with the real paths."""
-        converted = super().convert_error(error, operation)
-        if converted is not None and self._links is not None:
-            converted = type(converted)(converted.message.replace(self._links.name, str(self.path)), converted.details)
-        return converted
+        converted_error = super().convert_error(error, operation)
+        if converted_error is not None and self._symlink_dir is not None:
+            converted_error = type(converted_error)(
+                converted_error.message.replace(self._symlink_dir.name, str(self.path)), converted_error.details
+            )
+        return converted_error
 
     def write(self, batch: WriteBatch, *, synced: bool) -> None:
         """Do nothing. `LogStore.open` writes the format number to an empty log, but an inspection must not."""
 
 
-def _create_link_dir(files: list[Path], truncated_files: dict[str, bytes]) -> tempfile.TemporaryDirectory[str]:
+def _create_symlink_dir(files: list[Path], truncated_files: dict[str, bytes]) -> tempfile.TemporaryDirectory[str]:
     """Create a temporary directory with links to `files`, or with the content in `truncated_files`. Raises DiskFailed.
 
     Falls back to shared memory, because the usual temporary directories are often read-only in a container.
     """
     for parent_dir in (None, _SHARED_MEMORY_DIR):
-        links = None
+        symlink_dir = None
         try:
-            links = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=parent_dir)
+            symlink_dir = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=parent_dir)
             # A full file system still accepts links, but not the small files that RocksDB writes next to them.
-            probe = Path(links.name, _ROCKSDICT_CONFIG)
-            probe.write_bytes(bytes(_SCRATCH_BYTES))
-            probe.unlink()
+            space_probe_file = Path(symlink_dir.name, _ROCKSDICT_CONFIG)
+            space_probe_file.write_bytes(bytes(_REQUIRED_TEMP_BYTES))
+            space_probe_file.unlink()
             for file in files:
-                target = Path(links.name, file.name)
+                target = Path(symlink_dir.name, file.name)
                 if file.name in truncated_files:
                     target.write_bytes(truncated_files[file.name])
                 else:
                     target.symlink_to(file)
         except OSError as error:
             reason = error.strerror or error
-            if links is not None:
-                links.cleanup()
+            if symlink_dir is not None:
+                symlink_dir.cleanup()
         else:
-            return links
+            return symlink_dir
     raise DiskFailed(
         f"cannot create temporary files to open the log read-only: {reason}. Set TMPDIR to a writable directory"
     )
@@ -152,9 +154,9 @@ class InspectedLog(LogStore):
 class _CorruptDatabase(_InspectedDatabase):
     """The database in `path`, opened read-only up to the first corrupt record of its write-ahead log."""
 
-    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
+    def _open_rocksdb(self, options: rocksdict.Options, column_families: dict[str, rocksdict.Options]) -> Rdict:
         options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
-        return super()._open_rocksdb(options, families)
+        return super()._open_rocksdb(options, column_families)
 
 
 def entries_after(path: Path, position: LogPosition) -> Iterator[tuple[Entry, LogPosition]]:
@@ -174,9 +176,9 @@ def entries_after(path: Path, position: LogPosition) -> Iterator[tuple[Entry, Lo
                 position = LogPosition(index, entry.term, entry_format.chain_hash(data))
                 yield entry, position
     except Exception as error:
-        converted = database.convert_error(error, "read the log")
-        if converted is None:
+        converted_error = database.convert_error(error, "read the log")
+        if converted_error is None:
             raise
-        raise converted from None
+        raise converted_error from None
     finally:
         database.close()

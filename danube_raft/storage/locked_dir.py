@@ -25,13 +25,13 @@ from zlib import crc32
 import psutil
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
-from danube_raft.storage.files import DISK, DISK_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error
-from danube_raft.storage.ownership import describe_wrong_owner, find_blocking_path, is_shared, user_name
+from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error
+from danube_raft.storage.ownership import describe_wrong_owner, find_blocking_path, is_system_or_home_dir, user_name
 
-SMALL_FILE_MAX_BYTES = 16384
+MAX_JSON_FILE_BYTES = 16384
 """Maximum size of a small file. Large enough for a configuration in base64."""
 LOCK_POLL_MS = 20
-START_TOLERANCE_S = 2.0
+PROCESS_START_TOLERANCE_S = 2.0
 """If a process's start time differs from the time in the lock file by more than this, the PID has been reused."""
 
 _OTHER_DIRECTORY_REMEDY = "choose a directory that this user can write to"
@@ -56,18 +56,18 @@ class LockedDir:
 
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path).absolute()
-        self._lock: int | None = None
-        self._addresses = ("", "")
+        self._lock_fd: int | None = None
+        self._node_addresses = ("", "")
 
     @property
     def lock_fd(self) -> int:
         """File descriptor of the held lock, for child processes to inherit."""
-        assert self._lock is not None, "the data directory is not locked"
-        return self._lock
+        assert self._lock_fd is not None, "the data directory is not locked"
+        return self._lock_fd
 
     def release(self) -> None:
         """Release the lock, unless child processes still hold it. Idempotent."""
-        descriptor, self._lock = self._lock, None
+        descriptor, self._lock_fd = self._lock_fd, None
         if descriptor is not None:
             os.close(descriptor)
 
@@ -76,10 +76,10 @@ class LockedDir:
         """Lock the directory through its open lock file. The lock outlasts the `with` block unless the block raises."""
         try:
             self._wait_for_lock(descriptor, wait_ms)
-            self._lock = descriptor
+            self._lock_fd = descriptor
             yield
         except Exception:
-            self._lock = None
+            self._lock_fd = None
             os.close(descriptor)
             raise
 
@@ -91,16 +91,16 @@ class LockedDir:
                 with self._convert_errors("lock it"):
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                holder = _read_holder(descriptor)
-                if time.monotonic() >= deadline or _is_alive(holder):
+                holder = _read_lock_holder(descriptor)
+                if time.monotonic() >= deadline or _is_holder_alive(holder):
                     raise self._in_use_error(holder) from None
                 time.sleep(LOCK_POLL_MS / 1000)
             else:
                 return
 
-    def _write_holder(self, node_id: int) -> None:
+    def _write_lock_holder(self, node_id: int) -> None:
         """Record this process as the holder in the lock file."""
-        raft_address, client_address = self._addresses
+        raft_address, client_address = self._node_addresses
         pid = os.getpid()
         holder = {
             "pid": pid,
@@ -118,7 +118,7 @@ class LockedDir:
     def _in_use_error(self, holder: dict[str, Any]) -> DataDirInUse:
         pid = holder.get("pid", "unknown")
         holder_text = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
-        exit_note = "" if _is_alive(holder) else ", which has exited while its child processes are still running"
+        exit_note = "" if _is_holder_alive(holder) else ", which has exited while its child processes are still running"
         return DataDirInUse(
             f"data directory {self.path} is in use by {holder_text}{exit_note}; stop it or choose another data_dir",
             holder,
@@ -126,11 +126,11 @@ class LockedDir:
 
     def _read_json(self, name: str) -> dict[str, Any] | None:
         """Read the fields of a small file; None if the file does not exist. Raises Corrupt."""
-        assert self._lock is not None, "the data directory is not locked"
+        assert self._lock_fd is not None, "the data directory is not locked"
         with self._convert_errors(f"read {name}"):
             try:
                 with (self.path / name).open("rb") as file:
-                    data = file.read(SMALL_FILE_MAX_BYTES)
+                    data = file.read(MAX_JSON_FILE_BYTES)
             except FileNotFoundError:
                 return None
         try:
@@ -139,11 +139,11 @@ class LockedDir:
             raise self._corrupt_error(name, "is not valid JSON") from None
         if not isinstance(fields, dict) or fields.pop("crc32", None) != _checksum(fields):
             raise self._corrupt_error(name, "does not match its checksum")
-        return _Fields(self.path / name, fields)
+        return _JsonFields(self.path / name, fields)
 
     def _write_json(self, name: str, fields: dict[str, Any]) -> None:
         """Replace a small file; durable on return."""
-        assert self._lock is not None, "the data directory is not locked"
+        assert self._lock_fd is not None, "the data directory is not locked"
         data = json.dumps({**fields, "crc32": _checksum(fields)}).encode() + b"\n"
         with self._convert_errors(f"write {name}"):
             DISK.write_atomically(self.path / name, (0, data))
@@ -166,21 +166,21 @@ class LockedDir:
             if error.errno in _CONFIG_ERRNOS and not is_remounted_read_only:
                 remedy = self._ownership_advice(error) or (OWNER_REMEDY if has_data else _OTHER_DIRECTORY_REMEDY)
                 raise ConfigInvalid(f"{message}; {remedy}") from None
-            raise disk_error(error, f"{message}; {DISK_REMEDY}") from None
+            raise disk_error(error, f"{message}; {DISK_ERROR_REMEDY}") from None
 
     def _ownership_advice(self, error: OSError) -> str:
         """The wrong owner that has caused `error`, and the remedy; empty if the error has another cause."""
         path = Path(error.filename) if isinstance(error.filename, str | Path) else self.path
-        obstacle = find_blocking_path(path) if error.errno in PERMISSION_ERRNOS else None
-        if obstacle is None:
+        blocking_path = find_blocking_path(path) if error.errno in PERMISSION_ERRNOS else None
+        if blocking_path is None:
             return ""
         cause, user, quoted_path = describe_wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
-        if obstacle.is_relative_to(self.path) and not is_shared(self.path):
+        if blocking_path.is_relative_to(self.path) and not is_system_or_home_dir(self.path):
             return (
                 f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted_path}` as root; otherwise run "
                 "this as the node's user"
             )
-        if obstacle in self.path.parents and os.access(obstacle, os.X_OK, effective_ids=True):
+        if blocking_path in self.path.parents and os.access(blocking_path, os.X_OK, effective_ids=True):
             return (
                 f"{cause}; create the directory as root with `install -d -o {user} -m 0700 {quoted_path}`, or "
                 f"{_OTHER_DIRECTORY_REMEDY}"
@@ -188,7 +188,7 @@ class LockedDir:
         return f"{cause}; {_OTHER_DIRECTORY_REMEDY}"
 
 
-class _Fields(dict[str, Any]):
+class _JsonFields(dict[str, Any]):
     """The fields of a small file.
 
     The checksum does not cover the file name, and an operator or a file system repair can put a valid file under the
@@ -207,23 +207,23 @@ def _checksum(fields: dict[str, Any]) -> int:
     return crc32(json.dumps(fields, sort_keys=True).encode())
 
 
-def _read_holder(descriptor: int) -> dict[str, Any]:
+def _read_lock_holder(descriptor: int) -> dict[str, Any]:
     """Read the description of the holder from the lock file; empty while the holder writes it."""
     try:
-        holder = json.loads(os.pread(descriptor, SMALL_FILE_MAX_BYTES, 0))
+        holder = json.loads(os.pread(descriptor, MAX_JSON_FILE_BYTES, 0))
     except ValueError:
         return {}
     return holder if isinstance(holder, dict) else {}
 
 
-def _is_alive(holder: dict[str, Any]) -> bool:
+def _is_holder_alive(holder: dict[str, Any]) -> bool:
     """Whether the process that took the lock still runs; true if that cannot be determined."""
-    pid, started = holder.get("pid"), holder.get("started")
-    if type(pid) is not int or not isinstance(started, int | float):
+    pid, process_start_time = holder.get("pid"), holder.get("started")
+    if type(pid) is not int or not isinstance(process_start_time, int | float):
         return True
     try:
         process = psutil.Process(pid)
-        is_same_process = abs(process.create_time() - started) <= START_TOLERANCE_S
+        is_same_process = abs(process.create_time() - process_start_time) <= PROCESS_START_TOLERANCE_S
         return is_same_process and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False

@@ -48,15 +48,15 @@ KEY_UPPER_BOUND = b"\xff" * 9
 """Sorts after the key of every entry."""
 
 _FORMAT_KEY, _HARD_STATE_KEY, _PURGED_KEY, _SNAPSHOT_KEY = b"format", b"hard_state", b"purged", b"snapshot"
-_BASE_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
-_POSITION = struct.Struct(f">QQ{CHAIN_BYTES}s")
+_LOG_BASE_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
+_POSITION_STRUCT = struct.Struct(f">QQ{CHAIN_BYTES}s")
 _META_LAYOUTS = {
     _FORMAT_KEY: struct.Struct(">I"),
     _HARD_STATE_KEY: struct.Struct(">QQ"),
-    _BASE_KEY: struct.Struct(">Q"),
+    _LOG_BASE_KEY: struct.Struct(">Q"),
     _TERM_STARTS_KEY: struct.Struct(">Q"),
 }
-_META_LAYOUTS |= {_PURGED_KEY: _POSITION, _SNAPSHOT_KEY: _POSITION}
+_META_LAYOUTS |= {_PURGED_KEY: _POSITION_STRUCT, _SNAPSHOT_KEY: _POSITION_STRUCT}
 """The fixed fields of each metadata value. In `base` and `term_starts`, variable data follows them."""
 
 
@@ -88,7 +88,7 @@ class LogStore:
         self.database = database
         self.failure: Fatal | None = None
         """The first failure."""
-        self._purged = self._last = LogPosition()
+        self._purged_position = self._last_position = LogPosition()
         self._hard_state = HardState()
         self._term_starts = [TermStart(0, 0)]
 
@@ -112,7 +112,7 @@ class LogStore:
         except Exception:
             self.close()
             raise
-        self._purged, self._last, self._hard_state = summary.purged, summary.last, summary.hard_state
+        self._purged_position, self._last_position, self._hard_state = summary.purged, summary.last, summary.hard_state
         return summary, corruption
 
     def repair(self, marked_hard_state: HardState) -> LogSummary:
@@ -149,25 +149,25 @@ class LogStore:
         """Apply `writes` atomically and in order. Durable on return."""
         with self._convert_errors("write the log"):
             batch = self.database.batch()
-            last, hard_state = self._last, self._hard_state
+            last_position, hard_state = self._last_position, self._hard_state
             batch_positions: dict[int, LogPosition] = {}
             for write in writes:
                 if write.truncate_from:
-                    last = self._truncate(batch, write.truncate_from, last, batch_positions)
-                last = self._append(batch, write.entries, last, batch_positions)
+                    last_position = self._truncate(batch, write.truncate_from, last_position, batch_positions)
+                last_position = self._append(batch, write.entries, last_position, batch_positions)
                 if write.hard_state is not None:
                     assert write.hard_state.term >= hard_state.term, "the term never decreases"
                     hard_state = write.hard_state
                     self._put_meta(batch, _HARD_STATE_KEY, hard_state)
-                assert not write.entries or last.term <= hard_state.term
+                assert not write.entries or last_position.term <= hard_state.term
             if len(batch):
                 self.database.write(batch, synced=True)
-            self._last, self._hard_state = last, hard_state
+            self._last_position, self._hard_state = last_position, hard_state
 
     @property
     def last(self) -> LogPosition:
         """The position of the last entry, or the purge point if the log is empty."""
-        return self._last
+        return self._last_position
 
     def position_at(self, index: int) -> LogPosition:
         """The position at `index`, which must lie between the purge point and the last entry, inclusive."""
@@ -176,7 +176,9 @@ class LogStore:
 
     def chain_at(self, index: int) -> bytes:
         """Return the hash chain at `index`, or nothing if that lies before the purge point or after the last entry."""
-        return self.position_at(index).chain if self._purged.index <= index <= self._last.index else b""
+        return (
+            self.position_at(index).chain if self._purged_position.index <= index <= self._last_position.index else b""
+        )
 
     @property
     def term_starts(self) -> Sequence[TermStart]:
@@ -188,7 +190,7 @@ class LogStore:
 
         Raises HistoryConflict if it has an entry with that index and term, but with a different chain.
         """
-        if not self._purged.index <= index <= self._last.index:
+        if not self._purged_position.index <= index <= self._last_position.index:
             return False
         local_position = self.position_at(index)
         if local_position.term == term and local_position.chain != chain:
@@ -201,11 +203,11 @@ class LogStore:
         Returns nothing if the log does not hold `first_index`.
         """
         with self._convert_errors("read the log"):
-            if first_index <= self._purged.index:
+            if first_index <= self._purged_position.index:
                 return ()
             entries: list[Entry] = []
             size = 0
-            for index in range(first_index, min(last_index, self._last.index) + 1):
+            for index in range(first_index, min(last_index, self._last_position.index) + 1):
                 entry, _ = entry_format.decode(index, self._read_encoded(index))
                 size += entry_bytes(entry)
                 if entries and size > max_bytes:
@@ -219,17 +221,17 @@ class LogStore:
         Does nothing if `index` is already purged. There is no fsync, so the entries may reappear after a crash.
         """
         with self._convert_errors("purge the log"):
-            assert index <= self._last.index
-            if index > self._purged.index:
+            assert index <= self._last_position.index
+            if index > self._purged_position.index:
                 position = self._position_at(index)
                 batch = self.database.batch()
                 self._delete_prefix(batch, index)
                 self._put_meta(batch, _PURGED_KEY, position)
-                self._put_meta(batch, _BASE_KEY, (base.stamp_ms,), base.configuration)
-                purged_starts = self._put_term_starts(batch, position, self._term_starts)
+                self._put_meta(batch, _LOG_BASE_KEY, (base.stamp_ms,), base.configuration)
+                purged_term_starts = self._put_term_starts(batch, position, self._term_starts)
                 self.database.write(batch, synced=False)
-                self._term_starts = purged_starts + [start for start in self._term_starts if start.index > index]
-                self._purged = position
+                self._term_starts = purged_term_starts + [start for start in self._term_starts if start.index > index]
+                self._purged_position = position
 
     def install_snapshot(
         self, index: int, term: int, chain: bytes, base: LogBase, term_starts: Sequence[TermStart] = ()
@@ -240,22 +242,24 @@ class LogStore:
         Otherwise the leader's `term_starts` replace those of this log. Raises the error of `check_snapshot`.
         """
         with self._convert_errors("install a snapshot into the log"):
-            assert index >= self._purged.index
+            assert index >= self._purged_position.index
             assert len(chain) == CHAIN_BYTES
             position = LogPosition(index, term, chain)
             keeps_suffix = self.check_snapshot(index, term, chain)
             batch = self.database.batch()
-            self._delete_prefix(batch, index if keeps_suffix else self._last.index)
+            self._delete_prefix(batch, index if keeps_suffix else self._last_position.index)
             for key in (_PURGED_KEY, _SNAPSHOT_KEY):
                 self._put_meta(batch, key, position)
-            self._put_meta(batch, _BASE_KEY, (base.stamp_ms,), base.configuration)
-            starts = self._term_starts if keeps_suffix else term_starts
-            purged_starts = self._put_term_starts(batch, position, starts)
+            self._put_meta(batch, _LOG_BASE_KEY, (base.stamp_ms,), base.configuration)
+            new_term_starts = self._term_starts if keeps_suffix else term_starts
+            purged_term_starts = self._put_term_starts(batch, position, new_term_starts)
             self.database.write(batch, synced=True)
-            self._term_starts = purged_starts + [start for start in starts if keeps_suffix and start.index > index]
-            self._purged = position
+            self._term_starts = purged_term_starts + [
+                start for start in new_term_starts if keeps_suffix and start.index > index
+            ]
+            self._purged_position = position
             if not keeps_suffix:
-                self._last = position
+                self._last_position = position
 
     def close(self) -> None:
         """Close the log. Idempotent, and safe to call at any time."""
@@ -287,10 +291,12 @@ class LogStore:
             hard_state = self._read_meta(_HARD_STATE_KEY, HardState) or HardState()
             purged = self._read_meta(_PURGED_KEY, LogPosition) or LogPosition()
             snapshot = self._read_meta(_SNAPSHOT_KEY, LogPosition) or LogPosition()
-            base = self._read_meta(_BASE_KEY, LogBase) or LogBase()
+            log_base = self._read_meta(_LOG_BASE_KEY, LogBase) or LogBase()
             with closing(self.database.scan(_entry_key(purged.index + 1))) as records:
                 stored_entries = ((int.from_bytes(key, "big"), data) for key, data in records)
-                summary, corruption = scan_log(hard_state, purged, snapshot, base, stored_entries, self._cached_chain)
+                summary, corruption = scan_log(
+                    hard_state, purged, snapshot, log_base, stored_entries, self._cached_chain
+                )
             self._term_starts = [*self._purged_term_starts(purged), *summary.term_starts]
             if not stored_format and (summary.last.index or hard_state != HardState()):
                 raise Corrupt(f"the log in {self.database.path} is corrupt: it has entries but no format number")
@@ -301,60 +307,70 @@ class LogStore:
             return summary, corruption
 
     def _purged_term_starts(self, purged: LogPosition) -> list[TermStart]:
-        stored = self._read_meta(_TERM_STARTS_KEY, _StoredTermStarts)
-        if stored and stored.purged_index == purged.index:
-            return unpack_term_starts(stored.packed_rows)
+        stored_starts = self._read_meta(_TERM_STARTS_KEY, _StoredTermStarts)
+        if stored_starts and stored_starts.purged_index == purged.index:
+            return unpack_term_starts(stored_starts.packed_rows)
         return [TermStart(purged.index, purged.term)]
 
-    def _put_term_starts(self, batch: WriteBatch, purged: LogPosition, starts: Sequence[TermStart]) -> list[TermStart]:
-        """Store and return the rows of `starts` up to the new purge point."""
-        rows = [start for start in starts if start.index <= purged.index][-MAX_TERM_STARTS:]
-        if not rows or rows[-1].term != purged.term:
-            rows = [TermStart(purged.index, purged.term)]
-        self._put_meta(batch, _TERM_STARTS_KEY, (purged.index,), pack_term_starts(rows))
-        return rows
+    def _put_term_starts(
+        self, batch: WriteBatch, purged: LogPosition, term_starts: Sequence[TermStart]
+    ) -> list[TermStart]:
+        """Store and return the rows of `term_starts` up to the new purge point."""
+        retained_starts = [start for start in term_starts if start.index <= purged.index][-MAX_TERM_STARTS:]
+        if not retained_starts or retained_starts[-1].term != purged.term:
+            retained_starts = [TermStart(purged.index, purged.term)]
+        self._put_meta(batch, _TERM_STARTS_KEY, (purged.index,), pack_term_starts(retained_starts))
+        return retained_starts
 
     def _cached_chain(self, index: int, data: bytes) -> bytes | None:
-        if len(data) < chain_cache.MIN_ENTRY_BYTES:
+        if len(data) < chain_cache.MIN_CACHED_ENTRY_BYTES:
             return None
         return chain_cache.decode(data, self.database.get_meta(chain_cache.key(index)))
 
     def _truncate(
-        self, batch: WriteBatch, first_index: int, last: LogPosition, batch_positions: dict[int, LogPosition]
+        self, batch: WriteBatch, first_index: int, last_position: LogPosition, batch_positions: dict[int, LogPosition]
     ) -> LogPosition:
         """Delete the entries from `first_index` on, and return the position before them.
 
         It uses single deletes instead of a range tombstone, because the appends that follow overwrite most of these
         keys.
         """
-        assert self._purged.index < first_index <= last.index + 1
-        for index in range(first_index, last.index + 1):
+        assert self._purged_position.index < first_index <= last_position.index + 1
+        for index in range(first_index, last_position.index + 1):
             batch.delete(_entry_key(index), self.database.log_family)
         while self._term_starts[-1].index >= first_index:
             self._term_starts.pop()
-        if first_index == last.index + 1:
-            return last
+        if first_index == last_position.index + 1:
+            return last_position
         return batch_positions.get(first_index - 1) or self._position_at(first_index - 1)
 
     def _append(
-        self, batch: WriteBatch, entries: Sequence[Entry], last: LogPosition, batch_positions: dict[int, LogPosition]
+        self,
+        batch: WriteBatch,
+        entries: Sequence[Entry],
+        last_position: LogPosition,
+        batch_positions: dict[int, LogPosition],
     ) -> LogPosition:
         for entry in entries:
-            assert entry.index == last.index + 1, "the log has no gaps"
-            assert entry.term >= last.term, "terms never decrease"
-            data = entry_format.encode(entry, last.chain)
+            assert entry.index == last_position.index + 1, "the log has no gaps"
+            assert entry.term >= last_position.term, "terms never decrease"
+            data = entry_format.encode(entry, last_position.chain)
             batch.put(_entry_key(entry.index), data, self.database.log_family)
-            last = batch_positions[entry.index] = LogPosition(entry.index, entry.term, entry_format.chain_hash(data))
+            last_position = batch_positions[entry.index] = LogPosition(
+                entry.index, entry.term, entry_format.chain_hash(data)
+            )
             if entry.term != self._term_starts[-1].term:
-                self._term_starts.append(TermStart(*last))
-            if len(data) >= chain_cache.MIN_ENTRY_BYTES:
-                cached = chain_cache.encode(data, last.chain)
-                batch.put(chain_cache.key(entry.index), cached, self.database.meta_family)
-        return last
+                self._term_starts.append(TermStart(*last_position))
+            if len(data) >= chain_cache.MIN_CACHED_ENTRY_BYTES:
+                chain_cache_value = chain_cache.encode(data, last_position.chain)
+                batch.put(chain_cache.key(entry.index), chain_cache_value, self.database.meta_family)
+        return last_position
 
     def _delete_prefix(self, batch: WriteBatch, index: int) -> None:
-        if index > self._purged.index:
-            batch.delete_range(_entry_key(self._purged.index + 1), _entry_key(index + 1), self.database.log_family)
+        if index > self._purged_position.index:
+            batch.delete_range(
+                _entry_key(self._purged_position.index + 1), _entry_key(index + 1), self.database.log_family
+            )
             # From 0, because a truncation or an older version may have left values behind.
             batch.delete_range(chain_cache.key(0), chain_cache.key(index + 1), self.database.meta_family)
 
@@ -374,10 +390,10 @@ class LogStore:
         return value_type(*fields, data[size:]) if len(data) > size else value_type(*fields)
 
     def _position_at(self, index: int) -> LogPosition:
-        if index == self._purged.index:
-            return self._purged
-        if index == self._last.index:
-            return self._last
+        if index == self._purged_position.index:
+            return self._purged_position
+        if index == self._last_position.index:
+            return self._last_position
         data = self._read_encoded(index)
         return LogPosition(index, entry_format.verify(index, data).term, entry_format.chain_hash(data))
 

@@ -34,8 +34,8 @@ from danube_raft.storage.recovery import LogPosition, LogSummary, is_hard_state_
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
 
-MARK_MISSING = "the durable mark is missing, so data loss in the log cannot be ruled out"
-MARK_UNREADABLE = "both copies of the durable mark are corrupt, so data loss in the log cannot be ruled out"
+MARK_MISSING_MESSAGE = "the durable mark is missing, so data loss in the log cannot be ruled out"
+MARK_UNREADABLE_MESSAGE = "both copies of the durable mark are corrupt, so data loss in the log cannot be ruled out"
 
 
 def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> str:
@@ -48,12 +48,12 @@ def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> st
         return f"the log ends at entry {last.index}, but previously held entry {position.index} of term {position.term}"
     # If the log was purged beyond the mark, those entries were applied and are in a snapshot.
     if position.index >= summary.purged.index:
-        actual = store.position_at(position.index)
-        if actual != position:
+        stored_position = store.position_at(position.index)
+        if stored_position != position:
             return (
-                f"log entry {position.index} differs from the entry that this node wrote: it has term {actual.term} "
-                f"and chain {actual.chain.hex()[:8]}…, expected term {position.term} and chain "
-                f"{position.chain.hex()[:8]}…"
+                f"log entry {position.index} differs from the entry that this node wrote: it has term "
+                f"{stored_position.term} and chain {stored_position.chain.hex()[:8]}…, expected term {position.term} "
+                f"and chain {position.chain.hex()[:8]}…"
             )
     if is_hard_state_older(summary.hard_state, mark.hard_state):
         (term, vote), (marked_term, marked_vote) = summary.hard_state, mark.hard_state
@@ -71,26 +71,26 @@ class MarkKeeper:
         self, mark_file: MarkFile, store: LogStore, interval_ms: int, node_id: int = 0, cluster_id: int = 0
     ) -> None:
         self._mark_file = mark_file
-        self._store = store
-        self._interval_ms = interval_ms
+        self._log_store = store
+        self._save_interval_ms = interval_ms
         self._mark = DurableMark(node_id=node_id, cluster_id=cluster_id)
         self._latest_commit_index = 0
-        self._seq = 0
+        self._slot_seq = 0
         self._slot_index = 0
         self._now = self._next_save_at = 0
         self.tick_at = NEVER
         """Deadline for the next call of `tick`, or NEVER if the mark is up to date."""
 
-    def open(self, now: int, previous_ids: Collection[int] = (), *, read_only: bool = False) -> LogSummary:
+    def open(self, now: int, previous_node_ids: Collection[int] = (), *, read_only: bool = False) -> LogSummary:
         """Open the log, compare it with the mark, and save the mark before the node acts on the log.
 
-        `previous_ids` lists the previous node IDs of this data directory. With `read_only`, which is used when the disk
-        is full, nothing is written if the log is intact. Raises RaftStateLost, DiskFailed or NewerFormat.
+        `previous_node_ids` lists the previous node IDs of this data directory. With `read_only`, which is used when the
+        disk is full, nothing is written if the log is intact. Raises RaftStateLost, DiskFailed or NewerFormat.
         """
         self._now = now
         saved_mark = self._read_mark()
-        if saved_mark.node_id in previous_ids:
-            summary = self._store.repair(saved_mark.hard_state)
+        if saved_mark.node_id in previous_node_ids:
+            summary = self._log_store.repair(saved_mark.hard_state)
             self._mark = self._mark._replace(commit_index=self._inherited_commit_index(saved_mark, summary))
             self.recreate_mark(summary)
             return summary
@@ -111,18 +111,18 @@ class MarkKeeper:
         A log without the marked entry may be an older state, with entries that a leader has since replaced.
         """
         is_in_log = summary.purged.index <= old_mark.position.index <= summary.last.index
-        if is_in_log and self._store.position_at(old_mark.position.index) == old_mark.position:
+        if is_in_log and self._log_store.position_at(old_mark.position.index) == old_mark.position:
             return min(old_mark.commit_index, old_mark.position.index)
         return 0
 
     def _read_mark(self) -> DurableMark:
         slots = self._mark_file.read_slots()
         if slots is None:
-            raise RaftStateLost(MARK_MISSING)
+            raise RaftStateLost(MARK_MISSING_MESSAGE)
         slot = newest_slot(slots)
         if slot is None:
-            raise RaftStateLost(MARK_UNREADABLE)
-        self._seq, self._slot_index = slot.seq, slot.slot_index
+            raise RaftStateLost(MARK_UNREADABLE_MESSAGE)
+        self._slot_seq, self._slot_index = slot.seq, slot.slot_index
         return slot.mark
 
     def _open_and_verify(self, saved_mark: DurableMark) -> LogSummary:
@@ -130,27 +130,27 @@ class MarkKeeper:
         if saved_mark.node_id not in (0, self._mark.node_id):
             raise RaftStateLost(f"the durable mark belongs to another node ({saved_mark.node_id})")
         try:
-            summary = self._store.open()
+            summary = self._log_store.open()
         except Corrupt as error:
             raise RaftStateLost(error.message) from None
-        loss = describe_loss(saved_mark, summary, self._store)
-        if loss:
-            self._store.close()
-            raise RaftStateLost(loss)
+        loss_description = describe_loss(saved_mark, summary, self._log_store)
+        if loss_description:
+            self._log_store.close()
+            raise RaftStateLost(loss_description)
         return summary
 
     def recreate_mark(self, summary: LogSummary) -> None:
         """Recreate the mark to match the current log."""
         self._mark = self._mark._replace(position=summary.last, hard_state=summary.hard_state)
-        self._seq, self._slot_index = 1, 0
+        self._slot_seq, self._slot_index = 1, 0
         self._mark_file.create(initial_slots(self._mark))
-        self._next_save_at = self._now + self._interval_ms
+        self._next_save_at = self._now + self._save_interval_ms
 
     def before_write(self, writes: Sequence[local.Write]) -> None:
         """Lower the mark if `writes` will truncate the entry that it points at."""
         for write in writes:
             if 0 < write.truncate_from <= self._mark.position.index:
-                self._save(self._mark._replace(position=self._store.position_at(write.truncate_from - 1)))
+                self._save(self._mark._replace(position=self._log_store.position_at(write.truncate_from - 1)))
 
     def after_write(self, writes: Sequence[local.Write]) -> None:
         """Put a new term or vote into the mark; durable on return. Call it when `writes` are durable."""
@@ -158,14 +158,14 @@ class MarkKeeper:
         for write in writes:
             hard_state = write.hard_state or hard_state
         if hard_state != self._mark.hard_state:
-            self._save(self._mark._replace(position=self._store.last, hard_state=hard_state))
+            self._save(self._mark._replace(position=self._log_store.last, hard_state=hard_state))
         else:
             self.tick_at = self._next_save_at
 
     def before_purge(self, index: int) -> None:
         """Move the mark forward if the log is about to be purged beyond it. The log holds `index`."""
         if self._mark.position.index < index:
-            self._save(self._mark._replace(position=self._store.last))
+            self._save(self._mark._replace(position=self._log_store.last))
 
     def before_snapshot(self, index: int) -> None:
         """Durably record that the log is committed up to `index`, because a snapshot is about to end there.
@@ -173,8 +173,8 @@ class MarkKeeper:
         Otherwise the node could restart with a snapshot of entries that a leader is allowed to replace.
         """
         if self._mark.commit_index < index:
-            commit_index = max(index, min(self._latest_commit_index, self._store.last.index))
-            self._save(self._mark._replace(position=self._store.last, commit_index=commit_index))
+            commit_index = max(index, min(self._latest_commit_index, self._log_store.last.index))
+            self._save(self._mark._replace(position=self._log_store.last, commit_index=commit_index))
 
     def before_install(self) -> None:
         """Reset the mark to index 0, because a snapshot is about to replace the log."""
@@ -182,7 +182,7 @@ class MarkKeeper:
 
     def after_install(self) -> None:
         """Point the mark at the end of the log, after a snapshot has replaced it."""
-        self._save(self._mark._replace(position=self._store.last))
+        self._save(self._mark._replace(position=self._log_store.last))
 
     @property
     def commit_index(self) -> int:
@@ -199,9 +199,9 @@ class MarkKeeper:
         self._now = now
         if now >= self.tick_at:
             self.tick_at = NEVER
-            last = self._store.last
-            commit_index = max(self._mark.commit_index, min(self._latest_commit_index, last.index))
-            mark = self._mark._replace(position=last, commit_index=commit_index)
+            last_position = self._log_store.last
+            commit_index = max(self._mark.commit_index, min(self._latest_commit_index, last_position.index))
+            mark = self._mark._replace(position=last_position, commit_index=commit_index)
             if mark != self._mark:
                 self._save(mark)
 
@@ -209,9 +209,9 @@ class MarkKeeper:
         self._mark_file.close()
 
     def _save(self, mark: DurableMark) -> None:
-        self._seq += 1
+        self._slot_seq += 1
         self._slot_index = 1 - self._slot_index
-        self._mark_file.write(self._slot_index, encode(self._seq, mark))
+        self._mark_file.write(self._slot_index, encode(self._slot_seq, mark))
         self._mark = mark
-        self._next_save_at = self._now + self._interval_ms
+        self._next_save_at = self._now + self._save_interval_ms
         self.tick_at = NEVER

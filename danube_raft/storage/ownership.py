@@ -35,13 +35,13 @@ def user_name(uid: int) -> str:
         return str(uid)
 
 
-def is_shared(directory: Path) -> bool:
+def is_system_or_home_dir(directory: Path) -> bool:
     """Whether an existing directory belongs to the system, or is a home directory. Raises OSError."""
-    resolved = directory.resolve()
-    if resolved in _SYSTEM_DIRS or resolved.parent in _SYSTEM_DIRS:
+    resolved_path = directory.resolve()
+    if resolved_path in _SYSTEM_DIRS or resolved_path.parent in _SYSTEM_DIRS:
         return True
     with suppress(KeyError):
-        return resolved == Path(_passwd_entry(resolved.stat().st_uid).pw_dir)
+        return resolved_path == Path(_passwd_entry(resolved_path.stat().st_uid).pw_dir)
     return False
 
 
@@ -65,10 +65,10 @@ def describe_wrong_owner(path: Path) -> str:
     blocking_path = find_blocking_path(path)
     if blocking_path is not None:
         with suppress(OSError):
-            status = blocking_path.stat()
+            file_stat = blocking_path.stat()
             return (
-                f"{blocking_path} is owned by user {user_name(status.st_uid)} (mode "
-                f"{stat.S_IMODE(status.st_mode):04o}), but this process runs as user {user_name(os.geteuid())}"
+                f"{blocking_path} is owned by user {user_name(file_stat.st_uid)} (mode "
+                f"{stat.S_IMODE(file_stat.st_mode):04o}), but this process runs as user {user_name(os.geteuid())}"
             )
     return ""
 
@@ -79,14 +79,14 @@ def inherit_owner(path: Path) -> None:
     Symbolic links are not followed. A file with several hard links is skipped, because it may also exist outside
     `path`. Raises OSError.
     """
-    parent = path.parent.stat()
-    if os.geteuid() != ROOT_UID or parent.st_uid == ROOT_UID:
+    parent_stat = path.parent.stat()
+    if os.geteuid() != ROOT_UID or parent_stat.st_uid == ROOT_UID:
         return
 
     def change_owner(name: str | Path, directory: int | None = None) -> None:
-        status = os.lstat(name, dir_fd=directory)
-        if status.st_uid == ROOT_UID and (status.st_nlink == 1 or stat.S_ISDIR(status.st_mode)):
-            os.chown(name, parent.st_uid, parent.st_gid, dir_fd=directory, follow_symlinks=False)
+        file_stat = os.lstat(name, dir_fd=directory)
+        if file_stat.st_uid == ROOT_UID and (file_stat.st_nlink == 1 or stat.S_ISDIR(file_stat.st_mode)):
+            os.chown(name, parent_stat.st_uid, parent_stat.st_gid, dir_fd=directory, follow_symlinks=False)
 
     # Root may lack CAP_CHOWN in a container. The files then stay root's, and the node reports that when it starts.
     with suppress(PermissionError):

@@ -34,28 +34,28 @@ _NO_SYMLINK_NAMES = ("lock", RECOVERED_DIR, RECOVERED_TEMP_DIR, set_aside.TEMP_D
 class RecoveredDir(DataDir):
     """A data directory to recover. Call `acquire_for_recovery` first, and `release` last."""
 
-    def acquire_for_recovery(self, *, empty: bool) -> bool:
+    def acquire_for_recovery(self, *, expect_empty: bool) -> bool:
         """Lock the directory, and complete or roll back an interrupted `recover`.
 
         Returns True if an earlier `recover` was completed, so that the directory now holds a new cluster.
 
-        With `empty`, the directory must be new or empty; otherwise it must be a node's data directory. Raises
+        With `expect_empty`, the directory must be new or empty; otherwise it must be a node's data directory. Raises
         ConfigInvalid if it is not. Also raises DataDirInUse, DiskFailed, Corrupt or NewerFormat.
         """
         with self._convert_errors("create or open it"):
             # Check before the lock file is created: the directory may belong to something else.
-            self._check_names(empty)
-            self._check_links()
-            descriptor = self._open_lock()
+            self._check_dir_contents(expect_empty)
+            self._reject_symlinks()
+            descriptor = self._open_lock_file()
         with self._locked(descriptor):
             with self._convert_errors("set the owner of its lock"):
                 inherit_owner(self.path / "lock")
-            self._write_holder(0)
+            self._write_lock_holder(0)
             has_committed_recovery = is_directory(self.path / RECOVERED_DIR)
             if has_committed_recovery:
                 self._install_files()
-            self._discard_staging()
-            if not empty:
+            self._discard_staging_dir()
+            if not expect_empty:
                 self._check_format()
         return has_committed_recovery
 
@@ -75,23 +75,23 @@ class RecoveredDir(DataDir):
                 _rename_durably(staging_dir, self.path / RECOVERED_DIR)
         finally:
             # On success the directory has been renamed, and there is nothing to discard.
-            self._discard_staging()
+            self._discard_staging_dir()
         self._install_files()
 
-    def _check_names(self, empty: bool) -> None:
+    def _check_dir_contents(self, expect_empty: bool) -> None:
         names = {file.name for file in self.path.iterdir()} - _IGNORED_NAMES if exists(self.path) else set()
         if RECOVERED_DIR in names:
             return
-        if empty and names:
-            examples = ", ".join(sorted(names)[:3])
+        if expect_empty and names:
+            example_names = ", ".join(sorted(names)[:3])
             raise ConfigInvalid(
-                f"data directory {self.path} is not empty (it contains {examples}): restore the snapshot into a new or "
-                "empty directory"
+                f"data directory {self.path} is not empty (it contains {example_names}): restore the snapshot into a "
+                "new or empty directory"
             )
-        if not empty and not names & {"identity.json", durable_mark.FILE_NAME}:
+        if not expect_empty and not names & {"identity.json", durable_mark.FILE_NAME}:
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
 
-    def _check_links(self) -> None:
+    def _reject_symlinks(self) -> None:
         for path in (self.path / name for name in _NO_SYMLINK_NAMES):
             if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
                 raise ConfigInvalid(f"cannot recover into {self.path}: {path} is a symbolic link; remove the link")
@@ -111,7 +111,7 @@ class RecoveredDir(DataDir):
             staging_dir.rmdir()
             sync_directory(self.path)
 
-    def _discard_staging(self) -> None:
+    def _discard_staging_dir(self) -> None:
         with self._convert_errors("delete the files left by an interrupted `recover`"):
             if exists(self.path / RECOVERED_TEMP_DIR):
                 shutil.rmtree(self.path / RECOVERED_TEMP_DIR)

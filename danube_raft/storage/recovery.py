@@ -52,16 +52,18 @@ class LogSummary(NamedTuple):
     term_starts: tuple[TermStart, ...] = ()
 
 
-def is_hard_state_older(log: HardState, mark: HardState) -> bool:
+def is_hard_state_older(log_state: HardState, mark_state: HardState) -> bool:
     """Whether the log has lost a term, or a vote in the same term, that the mark holds."""
-    return mark.term > log.term or (mark.term == log.term and mark.vote not in (0, log.vote))
+    return mark_state.term > log_state.term or (
+        mark_state.term == log_state.term and mark_state.vote not in (0, log_state.vote)
+    )
 
 
 def scan_log(
     hard_state: HardState,
     purged: LogPosition,
     snapshot: LogPosition,
-    base: LogBase,
+    log_base: LogBase,
     stored_entries: Iterable[tuple[int, bytes]],
     cached_chain: Callable[[int, bytes], bytes | None] = lambda _index, _data: None,
 ) -> tuple[LogSummary, Corrupt | None]:
@@ -70,30 +72,30 @@ def scan_log(
     `cached_chain` returns the hash of an entry with a verified CRC, or None if it must be computed (`chain_cache.py`).
     Returns a summary of the intact prefix, and the first corruption if there is any. Raises NewerFormat.
     """
-    last, last_stamp_ms = purged, base.stamp_ms
-    runs: list[tuple[int, int]] = []
+    last_position, last_stamp_ms = purged, log_base.stamp_ms
+    term_runs: list[tuple[int, int]] = []
     term_starts: list[TermStart] = []
     configurations: list[tuple[int, bytes]] = []
-    if base.configuration:
-        configurations.append((purged.index, base.configuration))
+    if log_base.configuration:
+        configurations.append((purged.index, log_base.configuration))
     corruption = None
     try:
         for index, data in stored_entries:
-            header = check_next_entry(last, index, data)
+            header = check_next_entry(last_position, index, data)
             term = header.term
             last_stamp_ms = max(last_stamp_ms, header.stamp_ms)
-            if term != last.term or not runs:
-                runs.append((index, term))
+            if term != last_position.term or not term_runs:
+                term_runs.append((index, term))
             if header.kind == KIND_CONFIGURATION:
                 configurations.append((index, entry_format.extract_payload(data)))
             chain = cached_chain(index, data) or entry_format.chain_hash(data)
-            if term != last.term:
+            if term != last_position.term:
                 term_starts.append(TermStart(index, term, chain))
-            last = LogPosition(index, term, chain)
-        if runs and last.term > hard_state.term:
+            last_position = LogPosition(index, term, chain)
+        if term_runs and last_position.term > hard_state.term:
             corruption = Corrupt(
-                f"log entry {last.index} has term {last.term}, but the stored term is only {hard_state.term}: the hard "
-                "state was lost"
+                f"log entry {last_position.index} has term {last_position.term}, but the stored term is only "
+                f"{hard_state.term}: the hard state was lost"
             )
     except Corrupt as error:
         corruption = error
@@ -101,23 +103,23 @@ def scan_log(
         hard_state,
         purged,
         snapshot,
-        last,
+        last_position,
         last_stamp_ms,
-        tuple(runs),
+        tuple(term_runs),
         tuple(configurations),
         tuple(term_starts),
     )
     return summary, corruption
 
 
-def check_next_entry(last: LogPosition, stored_index: int, data: bytes) -> EntryHeader:
-    """Check the entry that follows `last`, and return its header. Raises Corrupt or NewerFormat."""
-    index = last.index + 1
+def check_next_entry(last_position: LogPosition, stored_index: int, data: bytes) -> EntryHeader:
+    """Check the entry that follows `last_position`, and return its header. Raises Corrupt or NewerFormat."""
+    index = last_position.index + 1
     if stored_index != index:
         raise Corrupt(f"log entry {index} is missing: the next entry is {stored_index}")
     header = entry_format.verify(index, data)
-    if header.previous_chain != last.chain:
-        raise Corrupt(f"log entry {index} does not follow entry {last.index} (hash chain broken)")
-    if header.term < last.term:
-        raise Corrupt(f"log entry {index} has term {header.term} after term {last.term}")
+    if header.previous_chain != last_position.chain:
+        raise Corrupt(f"log entry {index} does not follow entry {last_position.index} (hash chain broken)")
+    if header.term < last_position.term:
+        raise Corrupt(f"log entry {index} has term {header.term} after term {last_position.term}")
     return header

@@ -16,13 +16,13 @@ from rocksdict import Rdict, WriteBatch
 
 from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal
 from danube_raft.storage import rocksdb_records
-from danube_raft.storage.files import DISK, DISK_REMEDY, describe_os_error, disk_error, permission_remedy
+from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, describe_os_error, disk_error, permission_remedy
 from danube_raft.storage.log_options import log_options
 from danube_raft.storage.set_aside import set_aside
 
-SCAN_REPORT_BYTES = 32 << 20
+SCAN_PROGRESS_INTERVAL_BYTES = 32 << 20
 SCAN_ENTRY_COST_BYTES = 1_024
-"""A scan reports progress every `SCAN_REPORT_BYTES`, which is about every 0.1 s.
+"""A scan reports progress every `SCAN_PROGRESS_INTERVAL_BYTES`, which is about every 0.1 s.
 
 Each entry adds `SCAN_ENTRY_COST_BYTES` to the count, to account for its fixed processing cost.
 """
@@ -43,8 +43,8 @@ class RocksDatabase:
         self._report_progress = report_progress
         """Called with the position about every 0.1 s during a long scan, so that the supervisor sees progress."""
         self._db: Rdict | None = None
-        self._log: Rdict | None = None
-        self._meta: Rdict | None = None
+        self._log_db: Rdict | None = None
+        self._meta_db: Rdict | None = None
 
     def open(self) -> None:
         """Open or create the database. Raises Corrupt if data files exist but CURRENT is missing."""
@@ -61,18 +61,18 @@ class RocksDatabase:
         # Without the file CURRENT, RocksDB would create an empty database over the files of the old one.
         if "CURRENT" not in names and any(name.endswith((".sst", ".log")) for name in names):
             raise Corrupt(f"the log database in {self.path} is corrupt: its CURRENT file is missing")
-        families = {name: log_options() for name in ("default", "log", "meta")}
-        self._db = self._open_rocksdb(log_options(), families)
-        self._log = self._db.get_column_family("log")
-        self._meta = self._db.get_column_family("meta")
+        column_families = {name: log_options() for name in ("default", "log", "meta")}
+        self._db = self._open_rocksdb(log_options(), column_families)
+        self._log_db = self._db.get_column_family("log")
+        self._meta_db = self._db.get_column_family("meta")
         self.log_family = self._db.get_column_family_handle("log")
         self.meta_family = self._db.get_column_family_handle("meta")
 
     def _truncate_file(self, name: str, offset: int) -> None:
         os.truncate(self.path / name, offset)
 
-    def _open_rocksdb(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
-        return Rdict(str(self.path), options, column_families=families)
+    def _open_rocksdb(self, options: rocksdict.Options, column_families: dict[str, rocksdict.Options]) -> Rdict:
+        return Rdict(str(self.path), options, column_families=column_families)
 
     def batch(self) -> WriteBatch:
         """Create an empty batch."""
@@ -94,14 +94,14 @@ class RocksDatabase:
 
     def get(self, key: bytes) -> bytes | None:
         """Read an entry of the log; None if there is none."""
-        assert self._log is not None, "the database is not open"
-        value: bytes | None = self._log.get(key)
+        assert self._log_db is not None, "the database is not open"
+        value: bytes | None = self._log_db.get(key)
         return value
 
     def get_meta(self, key: bytes) -> bytes | None:
         """Read a value of the family `meta`; None if there is none."""
-        assert self._meta is not None, "the database is not open"
-        value: bytes | None = self._meta.get(key)
+        assert self._meta_db is not None, "the database is not open"
+        value: bytes | None = self._meta_db.get(key)
         return value
 
     def scan(self, first_key: bytes) -> Generator[tuple[bytes, bytes], None, None]:
@@ -109,11 +109,11 @@ class RocksDatabase:
 
         Never scan below the purge point: RocksDB's range tombstones make that slow.
         """
-        assert self._log is not None, "the database is not open"
+        assert self._log_db is not None, "the database is not open"
         # rocksdict's iterator bounds are unusable: it sets the lower bound as the upper, and frees the upper too early.
         options = rocksdict.ReadOptions()
         options.set_readahead_size(SCAN_READAHEAD_BYTES)
-        cursor = self._log.iter(options)
+        cursor = self._log_db.iter(options)
         try:
             cursor.seek(first_key)
             scanned_bytes = 0
@@ -122,7 +122,7 @@ class RocksDatabase:
                 yield key, value
                 cursor.next()
                 scanned_bytes += len(value) + SCAN_ENTRY_COST_BYTES
-                if scanned_bytes >= SCAN_REPORT_BYTES:
+                if scanned_bytes >= SCAN_PROGRESS_INTERVAL_BYTES:
                     scanned_bytes = 0
                     self._report_progress(f"checking the log: entry {int.from_bytes(key)}")
             # An iterator stops silently at a corrupt block. `status` raises the error.
@@ -145,10 +145,12 @@ class RocksDatabase:
         # A missing file counts as corruption, because a restart would not bring it back.
         if text.startswith("Corruption:") or "No such file" in text:
             return Corrupt(f"{message}")
-        remedy = DISK_REMEDY
+        remedy = DISK_ERROR_REMEDY
         if "Permission denied" in text:
-            file = re.search(r"/([^/]+): Permission denied", text)
-            remedy = permission_remedy(self.path / file[1] if file and file[1] != self.path.name else self.path)
+            file_match = re.search(r"/([^/]+): Permission denied", text)
+            remedy = permission_remedy(
+                self.path / file_match[1] if file_match and file_match[1] != self.path.name else self.path
+            )
         return DiskFailed(f"{message}; {remedy}")
 
     def set_aside(self) -> None:
@@ -160,6 +162,6 @@ class RocksDatabase:
         """Close the database, so that it can be reopened. Idempotent."""
         database = self._db
         # The column families keep the database open, so drop them first.
-        self._log = self._meta = self.log_family = self.meta_family = self._db = None
+        self._log_db = self._meta_db = self.log_family = self.meta_family = self._db = None
         if database is not None:
             database.close()

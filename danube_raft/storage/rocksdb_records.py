@@ -2,10 +2,10 @@
 
     CRC32C 4 | length 2 | type 1 | payload      little-endian, in blocks of 32 KiB; a block's last 6 bytes may be unused
 
-RocksDB (observed in 9.8.4) loops forever on a record type that only recycled log files use (`_RECYCLED_TYPES`) if any
-other record precedes it, instead of reporting corruption or a torn tail. Log recycling is never enabled here, so such a
-type is either a flipped bit or garbage that a power failure left after the fsynced part of the file. This module finds
-it before RocksDB opens the file.
+RocksDB (observed in 9.8.4) loops forever on a record type that only recycled log files use (`_RECYCLED_RECORD_TYPES`)
+if any other record precedes it, instead of reporting corruption or a torn tail. Log recycling is never enabled here, so
+such a type is either a flipped bit or garbage that a power failure left after the fsynced part of the file. This module
+finds it before RocksDB opens the file.
 
 - If the record extends past the end of the file, the tail is torn, and the file is truncated at the start of the
   record.
@@ -27,10 +27,10 @@ from danube_raft.errors import Corrupt
 BLOCK_BYTES = 32 << 10
 HEADER_BYTES = 7
 _LENGTH_OFFSET, _TYPE_OFFSET = 4, 6
-_ZERO_TYPE = 0
-_RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11))
-_POLYNOMIAL = 0x82F63B78
-_MASK_DELTA = 0xA282EAD8
+_ZERO_RECORD_TYPE = 0
+_RECYCLED_RECORD_TYPES = frozenset((5, 6, 7, 8, 11))
+_CRC32C_POLYNOMIAL = 0x82F63B78
+_CRC_MASK_DELTA = 0xA282EAD8
 _UINT32_MASK = 0xFFFFFFFF
 
 
@@ -50,13 +50,13 @@ def find_torn_tails(directory: Path) -> list[tuple[str, int]]:
 def _torn_tail_offset(path: Path) -> int | None:
     # Do not use mmap, because a bad sector would then kill the process with SIGBUS.
     data = path.read_bytes()
-    for kind, offset, end in _iter_records(data):
-        if kind not in _RECYCLED_TYPES:
+    for record_type, offset, record_end in _iter_records(data):
+        if record_type not in _RECYCLED_RECORD_TYPES:
             continue
         _verify_checksums(path, data, offset)
-        if end > len(data):
+        if record_end > len(data):
             return offset
-        raise Corrupt(f"{path} is corrupt: the record at byte {offset} has unexpected type {kind}")
+        raise Corrupt(f"{path} is corrupt: the record at byte {offset} has unexpected type {record_type}")
     return None
 
 
@@ -65,21 +65,23 @@ def _iter_records(data: bytes) -> Iterator[tuple[int, int, int]]:
     offset, size = 0, len(data)
     while offset + HEADER_BYTES <= size:
         block_remainder = BLOCK_BYTES - offset % BLOCK_BYTES
-        kind = data[offset + _TYPE_OFFSET] if block_remainder >= HEADER_BYTES else _ZERO_TYPE
-        if kind == _ZERO_TYPE:
+        record_type = data[offset + _TYPE_OFFSET] if block_remainder >= HEADER_BYTES else _ZERO_RECORD_TYPE
+        if record_type == _ZERO_RECORD_TYPE:
             # The rest of this block is unused or zeroed. The next block may hold more records.
             offset += block_remainder
             continue
-        end = offset + HEADER_BYTES + int.from_bytes(data[offset + _LENGTH_OFFSET : offset + _TYPE_OFFSET], "little")
-        yield kind, offset, end
-        offset = end
+        record_end = (
+            offset + HEADER_BYTES + int.from_bytes(data[offset + _LENGTH_OFFSET : offset + _TYPE_OFFSET], "little")
+        )
+        yield record_type, offset, record_end
+        offset = record_end
 
 
 def _verify_checksums(path: Path, data: bytes, end_offset: int) -> None:
     """Raise Corrupt if a record before `end_offset` does not match its CRC."""
-    for _, offset, end in _iter_records(data[:end_offset]):
+    for _, offset, record_end in _iter_records(data[:end_offset]):
         if int.from_bytes(data[offset : offset + _LENGTH_OFFSET], "little") != masked_crc(
-            data[offset + _TYPE_OFFSET : end]
+            data[offset + _TYPE_OFFSET : record_end]
         ):
             raise Corrupt(f"{path} has a corrupt record at byte {offset}")
 
@@ -90,13 +92,13 @@ def masked_crc(data: bytes) -> int:
     for byte in data:
         crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
     crc ^= _UINT32_MASK
-    return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _UINT32_MASK
+    return ((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) & _UINT32_MASK
 
 
-def _table_entry(value: int) -> int:
+def _crc_table_entry(value: int) -> int:
     for _ in range(8):
-        value = value >> 1 ^ (_POLYNOMIAL if value & 1 else 0)
+        value = value >> 1 ^ (_CRC32C_POLYNOMIAL if value & 1 else 0)
     return value
 
 
-_CRC_TABLE = tuple(map(_table_entry, range(256)))
+_CRC_TABLE = tuple(map(_crc_table_entry, range(256)))

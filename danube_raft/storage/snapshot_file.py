@@ -37,19 +37,19 @@ FORMAT = 1
 SUFFIX = ".snap"
 TEMP_SUFFIX = ".tmp"
 NAME_PATTERN = re.compile(r"\d{20}-\d{20}" + re.escape(SUFFIX))
-FRAME_BYTES = 1 << 20
-SYNC_BYTES = 8 << 20
+MAX_FRAME_BYTES = 1 << 20
+FSYNC_INTERVAL_BYTES = 8 << 20
 """The file is fsynced after each interval of this size, so that no single fsync delays the log for long."""
 
 _HEADER = struct.Struct(f">8sBQQQ{CHAIN_BYTES}s")
 _CRC = struct.Struct(">I")
-_FRAME = struct.Struct(">II")
-_SEED = struct.Struct(">QI")
+_FRAME_HEADER = struct.Struct(">II")
+_FRAME_CRC_PREFIX = struct.Struct(">QI")
 _FOOTER = struct.Struct(">QQ")
 SHA_BYTES = 32
 HEADER_BYTES = _HEADER.size + _CRC.size
-FOOTER_BYTES = _FRAME.size + _FOOTER.size + SHA_BYTES
-MIN_BYTES = HEADER_BYTES + FOOTER_BYTES
+FOOTER_BYTES = _FRAME_HEADER.size + _FOOTER.size + SHA_BYTES
+MIN_FILE_BYTES = HEADER_BYTES + FOOTER_BYTES
 
 
 class SnapshotMeta(NamedTuple):
@@ -70,24 +70,24 @@ class SnapshotMeta(NamedTuple):
         return f"{self.term:020d}-{self.index:020d}{SUFFIX}"
 
 
-def _frame_crc(payload: bytes | memoryview, frame_number: int, length: int, seed: int) -> int:
+def _frame_crc(payload: bytes | memoryview, frame_number: int, length: int, crc_seed: int) -> int:
     """CRC of a frame, or of the footer's numbers (length 0)."""
-    return crc32(payload, crc32(_SEED.pack(frame_number, length), seed))
+    return crc32(payload, crc32(_FRAME_CRC_PREFIX.pack(frame_number, length), crc_seed))
 
 
 class TempSnapshotFile:
     """A temporary file that becomes the snapshot `path` when it is complete. It is deleted on error."""
 
-    def __init__(self, path: Path, temp_path: Path, files: FileSystem, keep_bytes: int) -> None:
-        """Create the file `temp_path`, or resume it if it holds at most `keep_bytes`. Raises DiskFailed."""
+    def __init__(self, path: Path, temp_path: Path, file_system: FileSystem, max_resume_bytes: int) -> None:
+        """Create the file `temp_path`, or resume it if it holds at most `max_resume_bytes`. Raises DiskFailed."""
         self.path = path
         self._temp_path = temp_path
-        self._files = files
+        self._file_system = file_system
         self._file: WritableFile | None = None
         self._is_finalized = False
         with self._abort_on_error("create"):
-            self._file = files.open(temp_path, create=True)
-            if self._file.size > keep_bytes:
+            self._file = file_system.open(temp_path, create=True)
+            if self._file.size > max_resume_bytes:
                 self._file.clear()
             self._synced_bytes = self._file.size
 
@@ -98,7 +98,7 @@ class TempSnapshotFile:
     def _append(self, data: bytes) -> None:
         file = self._open_file()
         file.write(data, file.size)
-        if file.size - self._synced_bytes >= SYNC_BYTES:
+        if file.size - self._synced_bytes >= FSYNC_INTERVAL_BYTES:
             file.sync()
             self._synced_bytes = file.size
 
@@ -106,7 +106,7 @@ class TempSnapshotFile:
         """Fsync the file and rename it to its final name."""
         self._open_file().sync()
         self.release()
-        self._files.rename(self._temp_path, self.path)
+        self._file_system.rename(self._temp_path, self.path)
         self._is_finalized = True
 
     def release(self) -> None:
@@ -123,7 +123,7 @@ class TempSnapshotFile:
             with suppress(OSError):
                 self.release()
             with suppress(OSError):
-                self._files.unlink(self._temp_path)
+                self._file_system.unlink(self._temp_path)
 
     def _open_file(self) -> WritableFile:
         assert self._file is not None, "the snapshot is finished or aborted"
@@ -142,17 +142,17 @@ class TempSnapshotFile:
 class SnapshotWriter(TempSnapshotFile):
     """Writes one snapshot. Finish with `commit` or `abort`. An error aborts it automatically."""
 
-    def __init__(self, directory: Path, meta: SnapshotMeta, files: FileSystem = DISK) -> None:
+    def __init__(self, directory: Path, meta: SnapshotMeta, file_system: FileSystem = DISK) -> None:
         """Create the unfinished file in `directory`, which exists. Raises DiskFailed."""
         assert len(meta.chain) == CHAIN_BYTES
         self.meta = meta
         header = _HEADER.pack(MAGIC, FORMAT, meta.index, meta.term, meta.cluster_id, meta.chain)
         header += _CRC.pack(crc32(header))
-        self._seed = crc32(header)
-        self._sha = hashlib.sha256()
+        self._crc_seed = crc32(header)
+        self._hasher = hashlib.sha256()
         self._buffer = bytearray()
         self._frame_count = 0
-        super().__init__(directory / meta.name, directory / (meta.name + TEMP_SUFFIX), files, 0)
+        super().__init__(directory / meta.name, directory / (meta.name + TEMP_SUFFIX), file_system, 0)
         with self._abort_on_error("create"):
             self._append_hashed(header)
 
@@ -160,11 +160,11 @@ class SnapshotWriter(TempSnapshotFile):
         """Append to the payload. Raises DiskFailed."""
         with self._abort_on_error("write"):
             self._buffer += chunk
-            start = 0
-            while len(self._buffer) - start >= FRAME_BYTES:
-                self._add_frame(bytes(self._buffer[start : start + FRAME_BYTES]))
-                start += FRAME_BYTES
-            del self._buffer[:start]
+            frame_offset = 0
+            while len(self._buffer) - frame_offset >= MAX_FRAME_BYTES:
+                self._add_frame(bytes(self._buffer[frame_offset : frame_offset + MAX_FRAME_BYTES]))
+                frame_offset += MAX_FRAME_BYTES
+            del self._buffer[:frame_offset]
 
     def commit(self) -> SnapshotMeta:
         """Complete the file, fsync it and rename it to its final name. Raises DiskFailed.
@@ -177,21 +177,21 @@ class SnapshotWriter(TempSnapshotFile):
             size = self._size + FOOTER_BYTES
             footer_fields = _FOOTER.pack(size, self._frame_count)
             self._append_hashed(
-                _FRAME.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._seed)) + footer_fields
+                _FRAME_HEADER.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._crc_seed)) + footer_fields
             )
-            sha256 = self._sha.digest()
+            sha256 = self._hasher.digest()
             self._append(sha256)
             self._publish()
         return self.meta._replace(size=size, sha256=sha256)
 
     def _add_frame(self, payload: bytes) -> None:
         length = len(payload)
-        self._append_hashed(_FRAME.pack(length, _frame_crc(payload, self._frame_count, length, self._seed)))
+        self._append_hashed(_FRAME_HEADER.pack(length, _frame_crc(payload, self._frame_count, length, self._crc_seed)))
         self._frame_count += 1
         self._append_hashed(payload)
 
     def _append_hashed(self, data: bytes) -> None:
-        self._sha.update(data)
+        self._hasher.update(data)
         self._append(data)
 
 
@@ -212,7 +212,7 @@ def read_meta(path: ReadableFile, cluster_id: int | None = None) -> SnapshotMeta
         raise _corrupt_error(
             path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}"
         )
-    if size < MIN_BYTES:
+    if size < MIN_FILE_BYTES:
         raise _corrupt_error(path, f"is truncated: it has {size} bytes")
     sha256 = _check_footer(path, footer, size, None, crc32(header))
     return meta._replace(size=size, sha256=sha256)
@@ -227,30 +227,30 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
     meta = read_meta(path, cluster_id)
     with convert_os_errors(path, "read"), path.open("rb") as file:
         header = file.read(HEADER_BYTES)
-        seed = crc32(header)
-        sha = hashlib.sha256(header)
-        size, frame_number = HEADER_BYTES, 0
+        crc_seed = crc32(header)
+        hasher = hashlib.sha256(header)
+        offset, frame_number = HEADER_BYTES, 0
         while True:
-            head = file.read(_FRAME.size)
-            if len(head) < _FRAME.size:
-                raise _corrupt_error(path, f"is truncated at byte {size + len(head)}")
-            length, crc = _FRAME.unpack(head)
+            frame_header = file.read(_FRAME_HEADER.size)
+            if len(frame_header) < _FRAME_HEADER.size:
+                raise _corrupt_error(path, f"is truncated at byte {offset + len(frame_header)}")
+            length, crc = _FRAME_HEADER.unpack(frame_header)
             if length == 0:
                 break
-            payload = file.read(length) if length <= FRAME_BYTES else b""
-            if len(payload) != length or crc != _frame_crc(payload, frame_number, length, seed):
-                raise _corrupt_error(path, f"has a checksum mismatch in frame {frame_number}, at byte {size}")
-            sha.update(head)
-            sha.update(payload)
-            size += len(head) + length
+            payload = file.read(length) if length <= MAX_FRAME_BYTES else b""
+            if len(payload) != length or crc != _frame_crc(payload, frame_number, length, crc_seed):
+                raise _corrupt_error(path, f"has a checksum mismatch in frame {frame_number}, at byte {offset}")
+            hasher.update(frame_header)
+            hasher.update(payload)
+            offset += len(frame_header) + length
             frame_number += 1
             yield payload
-        footer = head + file.read(FOOTER_BYTES - len(head))
+        footer = frame_header + file.read(FOOTER_BYTES - len(frame_header))
     if len(footer) != FOOTER_BYTES:
-        raise _corrupt_error(path, f"is truncated at byte {size + len(footer)}")
-    sha.update(footer[:-SHA_BYTES])
-    sha256 = _check_footer(path, footer, size + FOOTER_BYTES, frame_number, seed)
-    if sha256 != sha.digest() or sha256 != meta.sha256:
+        raise _corrupt_error(path, f"is truncated at byte {offset + len(footer)}")
+    hasher.update(footer[:-SHA_BYTES])
+    sha256 = _check_footer(path, footer, offset + FOOTER_BYTES, frame_number, crc_seed)
+    if sha256 != hasher.digest() or sha256 != meta.sha256:
         raise _corrupt_error(path, "does not match its SHA-256")
 
 
@@ -306,15 +306,17 @@ def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> 
     return SnapshotMeta(index, term, header_cluster_id, chain)
 
 
-def _check_footer(path: ReadableFile, footer: bytes, size: int, frames: int | None, seed: int) -> bytes:
-    """Check the footer of a file of `size` bytes and return the SHA-256 in it. `frames` None: not counted."""
-    zero, crc = _FRAME.unpack_from(footer)
-    footer_fields = footer[_FRAME.size : -SHA_BYTES]
+def _check_footer(path: ReadableFile, footer: bytes, size: int, frame_count: int | None, crc_seed: int) -> bytes:
+    """Check the footer of a file of `size` bytes and return the SHA-256 in it. `frame_count` None: not counted."""
+    end_marker, crc = _FRAME_HEADER.unpack_from(footer)
+    footer_fields = footer[_FRAME_HEADER.size : -SHA_BYTES]
     footer_size, footer_frames = _FOOTER.unpack(footer_fields)
-    if zero != 0 or crc != _frame_crc(footer_fields, footer_frames, 0, seed):
+    if end_marker != 0 or crc != _frame_crc(footer_fields, footer_frames, 0, crc_seed):
         raise _corrupt_error(path, "is truncated or has a corrupt footer")
-    if footer_size != size or frames not in (None, footer_frames):
-        raise _corrupt_error(path, f"has {size} bytes and {frames} frames, expected {footer_size} and {footer_frames}")
+    if footer_size != size or frame_count not in (None, footer_frames):
+        raise _corrupt_error(
+            path, f"has {size} bytes and {frame_count} frames, expected {footer_size} and {footer_frames}"
+        )
     return footer[-SHA_BYTES:]
 
 

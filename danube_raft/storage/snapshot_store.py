@@ -29,7 +29,7 @@ from danube_raft.storage.entry_format import NEWER_FORMAT_REMEDY
 from danube_raft.storage.files import DISK, FileSystem, ReadableFile, convert_os_errors
 from danube_raft.storage.set_aside import set_aside
 from danube_raft.storage.snapshot_file import (
-    MIN_BYTES,
+    MIN_FILE_BYTES,
     NAME_PATTERN,
     SHA_BYTES,
     TEMP_SUFFIX,
@@ -41,7 +41,7 @@ from danube_raft.storage.snapshot_file import (
     verify,
 )
 
-DIVERGED_NAME = re.compile(r"diverged-([0-9]{1,18})")
+DIVERGED_MARKER_PATTERN = re.compile(r"diverged-([0-9]{1,18})")
 
 NO_SNAPSHOT_MESSAGE = (
     "the log is purged up to entry {index}, and no remaining snapshot matches it. This node is the only "
@@ -66,9 +66,9 @@ class SnapshotListing(NamedTuple):
 class SnapshotDir:
     """The snapshots of one cluster in one directory. Use one object per directory and process."""
 
-    def __init__(self, directory: Path, cluster_id: int, files: FileSystem = DISK) -> None:
+    def __init__(self, directory: Path, cluster_id: int, file_system: FileSystem = DISK) -> None:
         self.directory = directory
-        self._files = files
+        self._file_system = file_system
         self._cluster_id = cluster_id
 
     def open(self) -> list[str]:
@@ -77,7 +77,7 @@ class SnapshotDir:
         Returns the names of the deleted files. Raises DiskFailed.
         """
         with convert_os_errors(self.directory, "open"):
-            self._files.make_directory(self.directory)
+            self._file_system.make_directory(self.directory)
             temp_names = sorted(name for name in self._list_names() if name.endswith(TEMP_SUFFIX))
             self._delete(temp_names)
         return temp_names
@@ -87,7 +87,7 @@ class SnapshotDir:
 
     def writer(self, index: int, term: int, chain: bytes) -> SnapshotWriter:
         """Start writing a snapshot whose last entry is `index`. Raises DiskFailed."""
-        return SnapshotWriter(self.directory, SnapshotMeta(index, term, self._cluster_id, chain), self._files)
+        return SnapshotWriter(self.directory, SnapshotMeta(index, term, self._cluster_id, chain), self._file_system)
 
     def start_receiving(self, meta: SnapshotMeta) -> IncomingSnapshot:
         """Start receiving a snapshot from a peer, or resume an interrupted transfer.
@@ -99,7 +99,7 @@ class SnapshotDir:
                 f"a peer sent a snapshot (index {meta.index}) of cluster {meta.cluster_id}, but this node belongs to "
                 f"cluster {self._cluster_id}"
             )
-        return IncomingSnapshot(self.directory, meta, self._files)
+        return IncomingSnapshot(self.directory, meta, self._file_system)
 
     def list_snapshots(self) -> SnapshotListing:
         """List the snapshots that appear usable, newest first, and all other files with the reason for skipping them.
@@ -112,7 +112,7 @@ class SnapshotDir:
         with convert_os_errors(self.directory, "read"):
             names = sorted(self._list_names(), reverse=True)
         for name in names:
-            if name.endswith(TEMP_SUFFIX) or DIVERGED_NAME.fullmatch(name):
+            if name.endswith(TEMP_SUFFIX) or DIVERGED_MARKER_PATTERN.fullmatch(name):
                 continue
             if not NAME_PATTERN.fullmatch(name):
                 skipped.append((name, Corrupt("not a valid snapshot file name")))
@@ -158,13 +158,14 @@ class SnapshotDir:
     def mark_diverged(self, index: int) -> None:
         """Durably record that the digest at `index` found the state diverged. Raises DiskFailed."""
         with convert_os_errors(self.directory, "record a diverged state in"):
-            self._files.write_atomically(self.directory / f"diverged-{index}")
+            self._file_system.write_atomically(self.directory / f"diverged-{index}")
 
     def diverged_index(self) -> int:
         """Return the index that `mark_diverged` has recorded, or 0. Raises DiskFailed."""
         with convert_os_errors(self.directory, "read"):
             return max(
-                (int(match[1]) for match in map(DIVERGED_NAME.fullmatch, self._list_names()) if match), default=0
+                (int(match[1]) for match in map(DIVERGED_MARKER_PATTERN.fullmatch, self._list_names()) if match),
+                default=0,
             )
 
     def replace_diverged(self, replacement: SnapshotMeta) -> None:
@@ -176,27 +177,29 @@ class SnapshotDir:
             names = sorted(self._list_names())
             if diverged_names := [name for name in names if NAME_PATTERN.fullmatch(name) and name != replacement.name]:
                 self._set_aside(diverged_names)
-            self._delete([name for name in names if DIVERGED_NAME.fullmatch(name)])
+            self._delete([name for name in names if DIVERGED_MARKER_PATTERN.fullmatch(name)])
 
     def _set_aside(self, names: Iterable[str]) -> None:
         set_aside(self.directory.parent, [f"{self.directory.name}/{name}" for name in names])
 
-    def delete_before(self, oldest: SnapshotMeta) -> None:
-        """Delete all snapshots that are older than `oldest`, whether or not they are intact. Raises DiskFailed."""
+    def delete_before(self, oldest_retained: SnapshotMeta) -> None:
+        """Delete all snapshots older than `oldest_retained`, whether or not they are intact. Raises DiskFailed."""
         with convert_os_errors(self.directory, "delete old snapshots in"):
-            self._delete([name for name in self._list_names() if NAME_PATTERN.fullmatch(name) and name < oldest.name])
+            self._delete(
+                [name for name in self._list_names() if NAME_PATTERN.fullmatch(name) and name < oldest_retained.name]
+            )
 
     def _list_names(self) -> list[str]:
-        return self._files.list_names(self.directory)
+        return self._file_system.list_names(self.directory)
 
     def _file(self, name: str) -> ReadableFile:
-        return self._files.source(self.directory / name)
+        return self._file_system.source(self.directory / name)
 
     def _delete(self, names: Iterable[str]) -> None:
         for name in names:
-            self._files.unlink(self.directory / name)
+            self._file_system.unlink(self.directory / name)
         if names:
-            self._files.sync_directory(self.directory)
+            self._file_system.sync_directory(self.directory)
 
 
 class IncomingSnapshot(TempSnapshotFile):
@@ -206,11 +209,11 @@ class IncomingSnapshot(TempSnapshotFile):
     snapshot resumes that file, whichever peer sends the rest. The file must not be used until `finish` has verified it.
     """
 
-    def __init__(self, directory: Path, meta: SnapshotMeta, files: FileSystem = DISK) -> None:
-        _validate_announcement(meta)
+    def __init__(self, directory: Path, meta: SnapshotMeta, file_system: FileSystem = DISK) -> None:
+        _validate_announced_meta(meta)
         self.meta = meta
         temp_path = directory / f"{meta.name}.{meta.sha256.hex()}{TEMP_SUFFIX}"
-        super().__init__(directory / meta.name, temp_path, files, meta.size)
+        super().__init__(directory / meta.name, temp_path, file_system, meta.size)
 
     @property
     def next_offset(self) -> int:
@@ -246,7 +249,7 @@ class IncomingSnapshot(TempSnapshotFile):
         """
         assert self.is_complete, "a snapshot is finished only when all its chunks have arrived"
         with self._abort_on_error("finish"):
-            if verify(self._files.source(self._temp_path), self.meta.cluster_id, report_progress) != self.meta:
+            if verify(self._file_system.source(self._temp_path), self.meta.cluster_id, report_progress) != self.meta:
                 raise Corrupt(
                     f"the received snapshot at index {self.meta.index} differs from the snapshot that the peer "
                     "announced"
@@ -255,10 +258,10 @@ class IncomingSnapshot(TempSnapshotFile):
         return self.meta
 
 
-def _validate_announcement(meta: SnapshotMeta) -> None:
+def _validate_announced_meta(meta: SnapshotMeta) -> None:
     """Validate a peer's announcement before any data is received. Raises Corrupt if it is invalid."""
-    numbers = (meta.index, meta.term, meta.size)
-    if not all(0 < number < 1 << 63 for number in numbers) or meta.size < MIN_BYTES:
-        raise Corrupt(f"a peer announced a snapshot with an invalid (index, term, size): {numbers}")
+    integer_fields = (meta.index, meta.term, meta.size)
+    if not all(0 < number < 1 << 63 for number in integer_fields) or meta.size < MIN_FILE_BYTES:
+        raise Corrupt(f"a peer announced a snapshot with an invalid (index, term, size): {integer_fields}")
     if len(meta.sha256) != SHA_BYTES:
         raise Corrupt(f"a peer announced the snapshot at index {meta.index} without a SHA-256")

@@ -17,15 +17,15 @@ from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.limits import (
-    MAX_BOUND_BYTES,
-    MAX_EXPIRED_LEASES,
-    MAX_IDS,
+    MAX_IDS_PER_ALLOCATION,
     MAX_INTEGER,
     MAX_KEY_BYTES,
-    MAX_LEASE,
-    MAX_PATHS,
-    MAX_PREFIXES,
+    MAX_LEASE_ID,
+    MAX_LEASES_PER_COMMAND,
+    MAX_PERMISSION_PATHS,
+    MAX_RANGE_BOUND_BYTES,
     MAX_WATCH_POSITIONS,
+    MAX_WATCH_PREFIXES,
 )
 
 Validator: TypeAlias = Callable[[str, Any], Any]
@@ -51,187 +51,189 @@ CORRUPT_ALARM = "corrupt"
 
 READ_ACCESS, WRITE_ACCESS, FULL_ACCESS = ACCESS_TYPES = ("read", "write", "readwrite")
 """What a role may permit on a range of keys, in the order of etcd's permission types."""
-MAX_NAME_BYTES = 512
+MAX_ETCD_NAME_BYTES = 512
 MAX_PASSWORD_HASH_BYTES = 256
-SECRET_BYTES = 32
+TOKEN_SECRET_BYTES = 32
 
 _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _PUBLIC_KEY_PATTERN = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
 
-def check_key(name: str, value: Any) -> AnyKey | None:
+def check_key(arg_name: str, value: Any) -> AnyKey | None:
     """A key."""
     # Fast paths for common keys, because every replica validates the key of every write.
     if type(value) is bytes and 0 < len(value) <= MAX_KEY_BYTES:
         return to_key(value)
     if type(value) is str and 0 < len(value) <= MAX_KEY_BYTES and value.isascii():
         return None
-    canonical_key = check_prefix(name, value)
+    canonical_key = check_prefix(arg_name, value)
     if not value:
-        raise KeyEmpty(f"{name} must not be empty")
+        raise KeyEmpty(f"{arg_name} must not be empty")
     return canonical_key
 
 
-def check_counter_name(name: str, value: Any) -> None:
+def check_counter_name(arg_name: str, value: Any) -> None:
     """A counter name. Prefixed with `COUNTERS_PREFIX`, it forms a key that clients can read."""
-    _check_text_key(name, value, MAX_KEY_BYTES - len(COUNTERS_PREFIX))
+    _check_text_key(arg_name, value, MAX_KEY_BYTES - len(COUNTERS_PREFIX))
 
 
-def check_lock_name(name: str, value: Any) -> None:
+def check_lock_name(arg_name: str, value: Any) -> None:
     """A lock name. Followed by a slash and a lease ID, it forms a key that clients may write."""
-    _check_text_key(name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
+    _check_text_key(arg_name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
 
 
-def _check_text_key(name: str, value: Any, max_bytes: int) -> None:
+def _check_text_key(arg_name: str, value: Any, max_bytes: int) -> None:
     if type(value) is not str:
-        raise InvalidArgument(f"{name} must be a string")
-    check_prefix(name, value, max_bytes)
-    check_key(name, value)
+        raise InvalidArgument(f"{arg_name} must be a string")
+    check_prefix(arg_name, value, max_bytes)
+    check_key(arg_name, value)
 
 
-def check_prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
+def check_prefix(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
     """A key prefix. The empty prefix matches all keys."""
     if type(value) is not str:
-        return _check_key_bytes(name, value, max_bytes)
+        return _check_key_bytes(arg_name, value, max_bytes)
     try:
         size = len(value) if value.isascii() else len(value.encode())
     except UnicodeEncodeError:
         # A lone surrogate, which Python produces for undecodable command-line bytes. It cannot be packed.
-        raise InvalidArgument(f"{name} is not valid Unicode and cannot be encoded as UTF-8") from None
+        raise InvalidArgument(f"{arg_name} is not valid Unicode and cannot be encoded as UTF-8") from None
     if size > max_bytes:
-        raise RequestTooLarge(f"{name} is longer than {max_bytes} bytes")
+        raise RequestTooLarge(f"{arg_name} is longer than {max_bytes} bytes")
     return None
 
 
-def check_bound(name: str, value: Any) -> AnyKey | None:
+def check_range_bound(arg_name: str, value: Any) -> AnyKey | None:
     """The start or the end of a range."""
-    return check_prefix(name, value, MAX_BOUND_BYTES)
+    return check_prefix(arg_name, value, MAX_RANGE_BOUND_BYTES)
 
 
-def _check_key_bytes(name: str, value: Any, max_bytes: int) -> AnyKey | None:
+def _check_key_bytes(arg_name: str, value: Any, max_bytes: int) -> AnyKey | None:
     if not isinstance(value, bytes):
-        raise InvalidArgument(f"{name} must be a string or bytes")
+        raise InvalidArgument(f"{arg_name} must be a string or bytes")
     if len(value) > max_bytes:
-        raise RequestTooLarge(f"{name} is longer than {max_bytes} bytes")
+        raise RequestTooLarge(f"{arg_name} is longer than {max_bytes} bytes")
     return None if type(value) is ByteKey else to_key(value)
 
 
 def optional(check: Validator) -> Validator:
     """Return a validator that accepts nil as well as everything that `check` accepts."""
 
-    def check_unless_nil(name: str, value: Any) -> Any:
-        return None if value is None else check(name, value)
+    def check_unless_nil(arg_name: str, value: Any) -> Any:
+        return None if value is None else check(arg_name, value)
 
     return check_unless_nil
 
 
-def check_prefixes(name: str, value: Any) -> Any:
+def check_prefixes(arg_name: str, value: Any) -> Any:
     """One prefix, or a list of them."""
     if type(value) is not tuple:
-        return check_prefix(name, value)
-    if len(value) > MAX_PREFIXES:
-        raise InvalidArgument(f"{name} must list up to {MAX_PREFIXES} prefixes")
-    return apply_replacements(value, [check_prefix(name, item) for item in value])
+        return check_prefix(arg_name, value)
+    if len(value) > MAX_WATCH_PREFIXES:
+        raise InvalidArgument(f"{arg_name} must list up to {MAX_WATCH_PREFIXES} prefixes")
+    return apply_replacements(value, [check_prefix(arg_name, item) for item in value])
 
 
 def apply_replacements(items: WireArray, replacements: list[Any]) -> WireArray | None:
     """Return `items` with each replacement in `replacements` that is not None applied, or None if there are none."""
     if replacements.count(None) == len(replacements):
         return None
-    return tuple([item if new is None else new for item, new in zip(items, replacements, strict=True)])
+    return tuple(
+        [item if replacement is None else replacement for item, replacement in zip(items, replacements, strict=True)]
+    )
 
 
-def check_bytes(name: str, value: Any) -> None:
+def check_bytes(arg_name: str, value: Any) -> None:
     """A value."""
     if type(value) is not bytes:
-        raise InvalidArgument(f"{name} must be bytes (MessagePack bin)")
+        raise InvalidArgument(f"{arg_name} must be bytes (MessagePack bin)")
 
 
-def check_bool(name: str, value: Any) -> None:
+def check_bool(arg_name: str, value: Any) -> None:
     """True or false."""
     if type(value) is not bool:
-        raise InvalidArgument(f"{name} must be true or false")
+        raise InvalidArgument(f"{arg_name} must be true or false")
 
 
-def check_non_negative(name: str, value: Any) -> None:
+def check_non_negative(arg_name: str, value: Any) -> None:
     """An integer from 0 to 2^53."""
     if type(value) is not int or not 0 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{name} must be an integer from 0 to 2^53")
+        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^53")
 
 
-def check_watch_ids(name: str, value: Any) -> None:
+def check_watch_ids(arg_name: str, value: Any) -> None:
     """An array of watch IDs."""
     if type(value) is not tuple or len(value) > MAX_WATCH_POSITIONS:
-        raise InvalidArgument(f"{name} must be an array of at most {MAX_WATCH_POSITIONS} IDs")
+        raise InvalidArgument(f"{arg_name} must be an array of at most {MAX_WATCH_POSITIONS} IDs")
     for watch_id in value:
-        check_non_negative(name, watch_id)
+        check_non_negative(arg_name, watch_id)
 
 
-def check_positive(name: str, value: Any) -> None:
+def check_positive(arg_name: str, value: Any) -> None:
     """An integer from 1 to 2^53."""
     if type(value) is not int or not 1 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{name} must be an integer from 1 to 2^53")
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^53")
 
 
-def check_lease_id(name: str, value: Any) -> None:
+def check_lease_id(arg_name: str, value: Any) -> None:
     """A lease ID from 1 to 2^64 - 1."""
-    if type(value) is not int or not 1 <= value <= MAX_LEASE:
-        raise InvalidArgument(f"{name} must be an integer from 1 to 2^64 - 1")
+    if type(value) is not int or not 1 <= value <= MAX_LEASE_ID:
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^64 - 1")
 
 
-def check_member_id(name: str, value: Any) -> None:
+def check_member_id(arg_name: str, value: Any) -> None:
     """Validate an etcd member ID. The member does not have to exist."""
     if type(value) is not int or not 0 <= value < 2**64:
-        raise InvalidArgument(f"{name} must be an integer from 0 to 2^64 - 1")
+        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^64 - 1")
 
 
-def check_lease_id_or_zero(name: str, value: Any) -> None:
+def check_lease_id_or_zero(arg_name: str, value: Any) -> None:
     """A lease ID, or 0 for no lease."""
     if type(value) is not int or value:
-        check_lease_id(name, value)
+        check_lease_id(arg_name, value)
 
 
-def check_id_count(name: str, value: Any) -> None:
+def check_id_count(arg_name: str, value: Any) -> None:
     """The number of IDs to allocate at once."""
-    if type(value) is not int or not 1 <= value <= MAX_IDS:
-        raise InvalidArgument(f"{name} must be an integer from 1 to {MAX_IDS}")
+    if type(value) is not int or not 1 <= value <= MAX_IDS_PER_ALLOCATION:
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_IDS_PER_ALLOCATION}")
 
 
-def check_lease_ids(name: str, value: Any) -> None:
+def check_lease_ids(arg_name: str, value: Any) -> None:
     """An array of lease IDs."""
-    if type(value) is not tuple or not 1 <= len(value) <= MAX_EXPIRED_LEASES:
-        raise InvalidArgument(f"{name} must be a list of 1 to {MAX_EXPIRED_LEASES} leases")
+    if type(value) is not tuple or not 1 <= len(value) <= MAX_LEASES_PER_COMMAND:
+        raise InvalidArgument(f"{arg_name} must be a list of 1 to {MAX_LEASES_PER_COMMAND} leases")
     for lease_id in value:
-        check_lease_id(name, lease_id)
+        check_lease_id(arg_name, lease_id)
 
 
-def check_expectation(name: str, value: Any) -> None:
+def check_cas_expectation(arg_name: str, value: Any) -> None:
     """The expectation of a compare-and-swap: nil (the key is absent), an integer (mod_revision) or bytes (value)."""
     if value is not None and type(value) is not bytes:
-        check_positive(name, value)
+        check_positive(arg_name, value)
 
 
-def one_of(*names: str) -> Validator:
-    """Return a validator that accepts only `names`."""
+def one_of(*choices: str) -> Validator:
+    """Return a validator that accepts only `choices`."""
 
-    def check_name(name: str, value: Any) -> None:
-        if value not in names:
-            raise InvalidArgument(f"{name} must be one of {', '.join(names)}")
+    def check_choice(arg_name: str, value: Any) -> None:
+        if value not in choices:
+            raise InvalidArgument(f"{arg_name} must be one of {', '.join(choices)}")
 
-    return check_name
+    return check_choice
 
 
-def check_text(name: str, value: Any) -> None:
+def check_text(arg_name: str, value: Any) -> None:
     """A short string, such as an address or a node ID."""
     if type(value) is not str or len(value) > MAX_TEXT_CHARS:
-        raise InvalidArgument(f"{name} must be a string of at most {MAX_TEXT_CHARS} characters")
+        raise InvalidArgument(f"{arg_name} must be a string of at most {MAX_TEXT_CHARS} characters")
 
 
-def check_user_name(name: str, value: Any) -> None:
+def check_user_name(arg_name: str, value: Any) -> None:
     """The name of a user or of a key owner (`holder`). It appears in logs and file names."""
     if type(value) is not str or not _USER_NAME_PATTERN.fullmatch(value):
         raise InvalidArgument(
-            f"{name} must be 1 to 100 letters, digits or any of . _ - and must start with a letter or digit"
+            f"{arg_name} must be 1 to 100 letters, digits or any of . _ - and must start with a letter or digit"
         )
 
 
@@ -240,73 +242,75 @@ def is_user_name(value: str) -> bool:
     return _USER_NAME_PATTERN.fullmatch(value) is not None
 
 
-def check_etcd_name_or_empty(name: str, value: Any) -> None:
+def check_etcd_name_or_empty(arg_name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it, or an empty string."""
     if type(value) is not str:
-        raise InvalidArgument(f"{name} must be a string")
-    check_prefix(name, value, MAX_NAME_BYTES)
+        raise InvalidArgument(f"{arg_name} must be a string")
+    check_prefix(arg_name, value, MAX_ETCD_NAME_BYTES)
 
 
-def check_etcd_name(name: str, value: Any) -> None:
+def check_etcd_name(arg_name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it: any text."""
-    check_etcd_name_or_empty(name, value)
+    check_etcd_name_or_empty(arg_name, value)
     if not value:
-        raise InvalidArgument(f"{name} must not be empty")
+        raise InvalidArgument(f"{arg_name} must not be empty")
 
 
-def check_password_hash(name: str, value: Any) -> None:
+def check_password_hash(arg_name: str, value: Any) -> None:
     """A bcrypt hash; nil: no password. An empty or malformed hash matches no password."""
     if value is not None and (type(value) is not bytes or len(value) > MAX_PASSWORD_HASH_BYTES):
-        raise InvalidArgument(f"{name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes")
+        raise InvalidArgument(f"{arg_name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes")
 
 
-def check_secret(name: str, value: Any) -> None:
+def check_token_secret(arg_name: str, value: Any) -> None:
     """Random bytes from which tokens are derived."""
-    if type(value) is not bytes or len(value) != SECRET_BYTES:
-        raise InvalidArgument(f"{name} must be {SECRET_BYTES} random bytes")
+    if type(value) is not bytes or len(value) != TOKEN_SECRET_BYTES:
+        raise InvalidArgument(f"{arg_name} must be {TOKEN_SECRET_BYTES} random bytes")
 
 
-def check_permission_bound(name: str, value: Any) -> None:
+def check_permission_bound(arg_name: str, value: Any) -> None:
     """The key or the range end of a permission. It stays bytes, exactly as it was granted."""
-    check_bytes(name, value)
-    _check_key_bytes(name, value, MAX_BOUND_BYTES)
+    check_bytes(arg_name, value)
+    _check_key_bytes(arg_name, value, MAX_RANGE_BOUND_BYTES)
 
 
-def check_public_key(name: str, value: Any) -> None:
+def check_public_key(arg_name: str, value: Any) -> None:
     """A public key, in Z85."""
     if type(value) is not str or not _PUBLIC_KEY_PATTERN.fullmatch(value):
-        raise InvalidArgument(f"{name} must be a Z85-encoded public key of 40 characters")
+        raise InvalidArgument(f"{arg_name} must be a Z85-encoded public key of 40 characters")
 
 
-def check_paths(name: str, value: Any) -> None:
+def check_permission_paths(arg_name: str, value: Any) -> None:
     """The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""
-    if type(value) is not tuple or len(value) > MAX_PATHS:
-        raise InvalidArgument(f"{name} must be a list of at most {MAX_PATHS} paths")
+    if type(value) is not tuple or len(value) > MAX_PERMISSION_PATHS:
+        raise InvalidArgument(f"{arg_name} must be a list of at most {MAX_PERMISSION_PATHS} paths")
     for path in value:
-        _check_text_key(name, path, MAX_KEY_BYTES)
+        _check_text_key(arg_name, path, MAX_KEY_BYTES)
 
 
-def check_continue_token(name: str, value: Any) -> None:
+def check_continue_token(arg_name: str, value: Any) -> None:
     """A continue token, or nil."""
     if value is not None and type(value) is not bytes:
-        raise InvalidArgument(f"{name} must be a continue token from an earlier page")
+        raise InvalidArgument(f"{arg_name} must be a continue token from an earlier page")
 
 
-def check_sha256(name: str, value: Any) -> None:
+def check_sha256(arg_name: str, value: Any) -> None:
     """A SHA-256 hash."""
     if type(value) is not bytes or len(value) != 32:
-        raise InvalidArgument(f"{name} must be a SHA-256 hash of 32 bytes")
+        raise InvalidArgument(f"{arg_name} must be a SHA-256 hash of 32 bytes")
 
 
-def check_lease_generations(name: str, value: Any) -> None:
+def check_lease_generations(arg_name: str, value: Any) -> None:
     """(lease, generation) pairs."""
-    if type(value) is not tuple or len(value) > MAX_EXPIRED_LEASES:
-        raise InvalidArgument(f"{name} must be a list of at most {MAX_EXPIRED_LEASES} (lease, generation) pairs")
+    if type(value) is not tuple or len(value) > MAX_LEASES_PER_COMMAND:
+        raise InvalidArgument(
+            f"{arg_name} must be a list of at most {MAX_LEASES_PER_COMMAND} (lease, generation) pairs"
+        )
     for pair in value:
         if type(pair) is not tuple or len(pair) != 2:
-            raise InvalidArgument(f"{name} must be a list of (lease, generation) pairs")
-        check_lease_id(name, pair[0])
-        check_non_negative(name, pair[1])
+            raise InvalidArgument(f"{arg_name} must be a list of (lease, generation) pairs")
+        check_lease_id(arg_name, pair[0])
+        check_non_negative(arg_name, pair[1])
 
 
 check_optional_positive = optional(check_positive)

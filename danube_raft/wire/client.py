@@ -79,7 +79,7 @@ R_RESULT: Final = 7
 _REPLY_TYPES = (int,) * R_RESULT
 
 STATUS_OK = 0
-UNCONFIRMED_LEVEL = "unconfirmed level"
+UNCONFIRMED_FEATURE_LEVEL = "unconfirmed level"
 """The details of the `Timeout` with which a node rejects `auth_enable` until all members have confirmed the level."""
 
 SESSION = "session"
@@ -124,7 +124,7 @@ def read_error(reply: WireReply) -> ErrorResult:
     return read_as(ErrorResult, reply[R_RESULT:])
 
 
-def read_frame(values: WireArray) -> EventsFrame | ProgressFrame:
+def read_watch_frame(values: WireArray) -> EventsFrame | ProgressFrame:
     """Give names to the result fields of a successful reply on a watch's stream."""
     return read_as(EventsFrame, values) if values[0] == FRAME_EVENTS else read_as(ProgressFrame, values)
 
@@ -162,12 +162,12 @@ def check(request: Any) -> Request:
     position = ARGS
     for name, validate, default in declaration.checks:
         if request[position] is not default:
-            replacement = validate(name, request[position])
-            if replacement is not None:
-                request = (*request[:position], replacement, *request[position + 1 :])
+            canonical_value = validate(name, request[position])
+            if canonical_value is not None:
+                request = (*request[:position], canonical_value, *request[position + 1 :])
         position += 1
-    validated: Request = request
-    return validated
+    validated_request: Request = request
+    return validated_request
 
 
 def _check_header(request: WireArray) -> None:

@@ -18,7 +18,7 @@ import msgpack
 
 WireArray: TypeAlias = tuple[Any, ...]
 """A MessagePack array whose items have no names yet, or no longer. Code passes it on, or names them with `read_as`."""
-NamedT = TypeVar("NamedT", bound=WireArray)
+NamedTupleT = TypeVar("NamedTupleT", bound=WireArray)
 new_tuple = tuple.__new__
 """Builds a tuple subclass from its items, in half the time of a NamedTuple's constructor."""
 
@@ -37,7 +37,7 @@ def _reject_map(_: object) -> None:
     raise Malformed("maps are not allowed here")
 
 
-NO_MAPS: dict[str, Any] = {"max_map_len": 0, "object_hook": _reject_map}
+REJECT_MAPS_OPTIONS: dict[str, Any] = {"max_map_len": 0, "object_hook": _reject_map}
 """Decoder arguments that reject maps. The hook is needed to reject empty maps."""
 
 
@@ -53,7 +53,7 @@ def unpack(data: bytes, max_items: int = -1) -> Any:
 
     `max_items`: limit of the items in one array; -1: as many as `data` has bytes.
     """
-    return _unpack(data, max_array_len=max_items, **NO_MAPS)
+    return _unpack(data, max_array_len=max_items, **REJECT_MAPS_OPTIONS)
 
 
 def unpack_with_maps(data: bytes) -> Any:
@@ -107,7 +107,7 @@ class StreamDecoder:
             max_ext_len=0,
             max_array_len=max_items,
             max_buffer_size=max_value_bytes + FEED_CHUNK_BYTES,
-            **NO_MAPS,
+            **REJECT_MAPS_OPTIONS,
         )
         self._fed_bytes = 0
         self._consumed_bytes = 0
@@ -122,8 +122,8 @@ class StreamDecoder:
 
         Raises `Malformed` on invalid input; the decoder is then unusable.
         """
-        for start in range(0, len(data), FEED_CHUNK_BYTES):
-            chunk = data[start : start + FEED_CHUNK_BYTES]
+        for offset in range(0, len(data), FEED_CHUNK_BYTES):
+            chunk = data[offset : offset + FEED_CHUNK_BYTES]
             try:
                 self._unpacker.feed(chunk)
             except _DECODE_ERRORS as error:
@@ -153,16 +153,16 @@ class StreamDecoder:
         return Malformed(f"invalid MessagePack after byte {self._consumed_bytes}: {type(error).__name__}")
 
 
-def read_as(named_type: type[NamedT], values: WireArray) -> NamedT:
+def read_as(named_type: type[NamedTupleT], values: WireArray) -> NamedTupleT:
     """Convert an array from a trusted node to a NamedTuple, without validation.
 
     Items that a newer node has appended are dropped. Fields with defaults may be missing.
     """
-    layout: Any = named_type
-    count = len(layout._fields)
-    if len(values) < count and layout._field_defaults:
+    tuple_class: Any = named_type
+    field_count = len(tuple_class._fields)
+    if len(values) < field_count and tuple_class._field_defaults:
         return named_type(*values)
-    return new_tuple(named_type, values[:count])
+    return new_tuple(named_type, values[:field_count])
 
 
 def expect(condition: bool, message: str) -> None:

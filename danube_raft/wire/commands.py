@@ -31,7 +31,7 @@ from danube_raft.wire.operations import OPERATIONS
 
 SessionId: TypeAlias = int | tuple[str, int]
 """The identity of a session: a client ID, or the pair (user's public key, client ID)."""
-SESSION_KEY: Final = 0
+SESSION_PUBLIC_KEY: Final = 0
 SESSION_CLIENT_ID: Final = 1
 
 Command: TypeAlias = tuple[str, SessionId, int, int, *tuple[object, ...]]
@@ -51,23 +51,25 @@ ANONYMOUS: Final = "~"
 Such a client is unrestricted unless authentication is enabled.
 """
 
-_WRITES = {name: declaration for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
+_WRITE_DECLARATIONS = {
+    name: declaration for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)
+}
 _WRITES_WITH_ADDED_ARGUMENTS = {
-    name: declaration for name, declaration in _WRITES.items() if declaration.added_arguments
+    name: declaration for name, declaration in _WRITE_DECLARATIONS.items() if declaration.added_arguments
 }
 
 
-def to_keyed_command(request: client.Request, key: str) -> Command:
-    """Convert a validated request that was sent with the user access key `key` to a command."""
+def to_authenticated_command(request: client.Request, public_key: str) -> Command:
+    """Convert a validated request that was sent with the user access key `public_key` to a command."""
     command = to_command(request)
-    return command[NAME], (key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
+    return command[NAME], (public_key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
 
 
 def to_command(request: client.Request) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     name, arguments = request[client.OP], request[client.ARGS :]
     if name in _WRITES_WITH_ADDED_ARGUMENTS:
-        arguments = _WRITES[name].omit_defaults(arguments)
+        arguments = _WRITE_DECLARATIONS[name].omit_defaults(arguments)
     client_id, serial, low_water = request[client.CLIENT_ID], request[client.SERIAL], request[client.LOW_WATER]
     if client_id is None or serial is None:
         return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
@@ -107,35 +109,39 @@ def _validate_command(command: Any) -> Command | None:
     if type(command) is not tuple or len(command) < ARGUMENTS:
         return None
     name, session, serial, low_water = command[:ARGUMENTS]
-    declaration = _WRITES.get(name) if type(name) is str else None
+    declaration = _WRITE_DECLARATIONS.get(name) if type(name) is str else None
     if declaration is None:
         return None
     omitted_count = ARGUMENTS + declaration.max_arguments - len(command)
     if omitted_count and not 0 < omitted_count <= declaration.added_arguments:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
-        if not (_is_keyed_session(session) and type(serial) is type(low_water) is int):
+        if not (_is_authenticated_session(session) and type(serial) is type(low_water) is int):
             return None
         session = session[SESSION_CLIENT_ID]
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
         return None
-    validated: WireArray = command
+    validated_command: WireArray = command
     checks = declaration.checks[:-omitted_count] if omitted_count else declaration.checks
     position = ARGUMENTS
     try:
         for argument, check, default in checks:
             value = command[position]
             if value is not default:
-                replacement = check(argument, value)
-                if replacement is not None:
-                    validated = (*validated[:position], replacement, *validated[position + 1 :])
+                canonical_value = check(argument, value)
+                if canonical_value is not None:
+                    validated_command = (
+                        *validated_command[:position],
+                        canonical_value,
+                        *validated_command[position + 1 :],
+                    )
             position += 1
     except Rejected:
         return None
-    return validated
+    return validated_command
 
 
-def _is_keyed_session(session: Any) -> bool:
+def _is_authenticated_session(session: Any) -> bool:
     if type(session) is not tuple or tuple(map(type, session)) != (str, int):
         return False
-    return len(session[SESSION_KEY]) == PUBLIC_KEY_CHARS or session[SESSION_KEY] == ANONYMOUS
+    return len(session[SESSION_PUBLIC_KEY]) == PUBLIC_KEY_CHARS or session[SESSION_PUBLIC_KEY] == ANONYMOUS

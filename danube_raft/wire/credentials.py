@@ -55,7 +55,7 @@ class UserKey(NamedTuple):
 
 Key = TypeVar("Key", ClusterKey, UserKey)
 
-_PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
+_KEY_LINE_PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
 _WRONG_KIND_HINTS: dict[type, str] = {
     ClusterKey: "a node needs the cluster key, see `danube-raft key new`",
     UserKey: "a client needs an access key, see `danube-raft user key add`",
@@ -75,7 +75,7 @@ def public_key(secret: bytes) -> str:
 def to_line(key: ClusterKey | UserKey) -> str:
     """Encode a key as a line of a key file."""
     data = bytes((VERSION,)) + key[0] + key[1]
-    return _PREFIXES[type(key)] + base64.urlsafe_b64encode(data + crc32(data).to_bytes(4)).decode()
+    return _KEY_LINE_PREFIXES[type(key)] + base64.urlsafe_b64encode(data + crc32(data).to_bytes(4)).decode()
 
 
 def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
@@ -102,15 +102,15 @@ def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
 
 
 def _parse_line(line: str, kind: type[Key], source: str) -> Key:
-    prefix = _PREFIXES[kind]
+    prefix = _KEY_LINE_PREFIXES[kind]
     if not line.startswith(prefix):
         actual_kind = next(
-            (key_type for key_type, type_prefix in _PREFIXES.items() if line.startswith(type_prefix)), None
+            (key_type for key_type, type_prefix in _KEY_LINE_PREFIXES.items() if line.startswith(type_prefix)), None
         )
         if actual_kind is None:
             raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
-        name = "a cluster key" if actual_kind is ClusterKey else "an access key"
-        raise ConfigInvalid(f"{source} is {name}; {_WRONG_KIND_HINTS[kind]}")
+        kind_description = "a cluster key" if actual_kind is ClusterKey else "an access key"
+        raise ConfigInvalid(f"{source} is {kind_description}; {_WRONG_KIND_HINTS[kind]}")
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):

@@ -138,8 +138,8 @@ class Declaration:
 
 
 _ITEM_NAMES = [f"item_{index}" for index in range(16)]
-_Items = namedtuple("_Items", _ITEM_NAMES)  # type: ignore[misc]  # noqa: PYI024
-_ITEM_ACCESSORS = [getattr(_Items, name) for name in _ITEM_NAMES]
+_AccessorTemplate = namedtuple("_AccessorTemplate", _ITEM_NAMES)  # type: ignore[misc]  # noqa: PYI024
+_ITEM_ACCESSORS = [getattr(_AccessorTemplate, name) for name in _ITEM_NAMES]
 """The descriptors with which a named tuple reads its items. They are twice as fast as properties."""
 
 
@@ -172,8 +172,10 @@ class Operation(tuple[object, ...], Generic[ResultT]):
         cls._add_fields()
         cls.__new__ = _compile_constructor_and_call  # type: ignore[method-assign]
         if name:
-            has_method = cls.required_permissions is not Operation.required_permissions
-            assert has_method != ("requires" in cls._options), f"{name} must declare its permissions in exactly one way"
+            overrides_permissions = cls.required_permissions is not Operation.required_permissions
+            assert overrides_permissions != ("requires" in cls._options), (
+                f"{name} must declare its permissions in exactly one way"
+            )
             cls.declaration = Declaration(cls, name, cls._options)
 
     @classmethod
@@ -283,9 +285,9 @@ ConvertedKey: TypeAlias = ConvertedField[str | bytes, AnyKey]
 
 KeyArg: TypeAlias = Annotated[ConvertedKey, arguments.check_key]
 PrefixArg: TypeAlias = Annotated[ConvertedKey, arguments.check_prefix]
-BoundArg: TypeAlias = Annotated[ConvertedKey, arguments.check_bound]
+BoundArg: TypeAlias = Annotated[ConvertedKey, arguments.check_range_bound]
 OptionalBoundArg: TypeAlias = Annotated[
-    ConvertedField[str | bytes | None, AnyKey | None], arguments.optional(arguments.check_bound)
+    ConvertedField[str | bytes | None, AnyKey | None], arguments.optional(arguments.check_range_bound)
 ]
 BytesArg: TypeAlias = Annotated[bytes, arguments.check_bytes]
 BoolArg: TypeAlias = Annotated[bool, arguments.check_bool]

@@ -146,10 +146,10 @@ def unpack_configuration(payload: bytes) -> Configuration:
     members, outgoing, history = fields[:3]
     codec.expect(
         isinstance(members, tuple)
-        and all(_has_types(member, _MEMBER_TYPES) and member[1] in MEMBER_KINDS for member in members)
+        and all(_has_field_types(member, _MEMBER_FIELD_TYPES) and member[1] in MEMBER_KINDS for member in members)
         and _is_id_list(outgoing)
         and isinstance(history, tuple)
-        and all(_has_types(change, _CHANGE_TYPES) for change in history),
+        and all(_has_field_types(change, _CHANGE_RECORD_FIELD_TYPES) for change in history),
         "a configuration must list members, outgoing voters and recent changes",
     )
     return Configuration(
@@ -163,10 +163,10 @@ def _is_id_list(value: object) -> bool:
     return isinstance(value, tuple) and all(type(item) is int for item in value)
 
 
-_MEMBER_TYPES = (int, str, str, str, str)
-_CHANGE_TYPES = (int, str, int, str, str)
+_MEMBER_FIELD_TYPES = (int, str, str, str, str)
+_CHANGE_RECORD_FIELD_TYPES = (int, str, int, str, str)
 
 
-def _has_types(value: object, types: tuple[type, ...]) -> bool:
+def _has_field_types(value: object, types: tuple[type, ...]) -> bool:
     """Whether `value` begins with fields of these types. A later version may have added some."""
     return isinstance(value, tuple) and tuple(map(type, value[: len(types)])) == types

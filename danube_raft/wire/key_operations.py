@@ -117,7 +117,7 @@ class CompareAndSwapOp(Operation[CompareAndSwapResult], name="compare_and_swap",
     """
 
     key: KeyArg
-    expected: Annotated[bytes | int | None, arguments.check_expectation]
+    expected: Annotated[bytes | int | None, arguments.check_cas_expectation]
     new: BytesArg
     ttl_ms: OptionalPositiveArg = None
 

@@ -21,7 +21,7 @@ from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
 from danube_raft.wire.limits import MAX_INTEGER
-from danube_raft.wire.transactions import SHORT_FORM, Branch, TxnOp, parse_step
+from danube_raft.wire.transactions import SHORT_CONDITION_LENGTH, Branch, TxnOp, parse_step
 
 _MAX_STEP_ARGUMENTS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_id": 2, "get": 1, "range": 3}
 
@@ -29,21 +29,21 @@ _MAX_STEP_ARGUMENTS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_id":
 def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.1.0 would not accept this write."""
     if _has_level_2_value(request[ARGS:]):
-        raise _needs_level_2("a key that is not UTF-8, or a lease ID above 2^53,")
+        raise _level_2_required_error("a key that is not UTF-8, or a lease ID above 2^53,")
     op = parse_operation(request)
     _check_written_key("a key", op)
     if isinstance(op, LockOp):
         _check_not_reserved("a lock", op.name + "/")
     elif isinstance(op, TxnOp):
-        if any(len(condition) > SHORT_FORM for condition in op.compare):
-            raise _needs_level_2("a condition with a relation or a range end")
+        if any(len(condition) > SHORT_CONDITION_LENGTH for condition in op.compare):
+            raise _level_2_required_error("a condition with a relation or a range end")
         _check_branch(op.then)
         _check_branch(op.else_)
     elif (isinstance(op, LeaseGrantOp) and op.id) or (isinstance(op, LeaseTimeToLiveOp) and op.keys):
-        raise _needs_level_2(f"this argument of {request[OP]}")
+        raise _level_2_required_error(f"this argument of {request[OP]}")
 
 
-def _needs_level_2(feature: str) -> ProtocolVersion:
+def _level_2_required_error(feature: str) -> ProtocolVersion:
     return ProtocolVersion(
         f"{feature} needs feature level 2, but the cluster stays at level 1 until all nodes run this version; "
         "`danube-raft node status -o simple` shows the level"
@@ -56,29 +56,29 @@ def _has_level_2_value(value: Any) -> bool:
     return type(value) is ByteKey or (type(value) is int and value > MAX_INTEGER)
 
 
-def _check_written_key(name: str, op: Operation[Any]) -> None:
+def _check_written_key(subject: str, op: Operation[Any]) -> None:
     if isinstance(op, PutOp | PutWithTtlOp | DeleteOp | CompareAndSwapOp):
-        _check_not_reserved(name, op.key)
+        _check_not_reserved(subject, op.key)
     elif isinstance(op, DeletePrefixOp):
-        _check_not_reserved(name, op.prefix)
+        _check_not_reserved(subject, op.prefix)
 
 
-def _check_not_reserved(name: str, key: AnyKey) -> None:
+def _check_not_reserved(subject: str, key: AnyKey) -> None:
     if has_prefix(key, COUNTERS_PREFIX):
-        raise _needs_level_2(f"{name} below {COUNTERS_PREFIX}, which is reserved for counters,")
+        raise _level_2_required_error(f"{subject} below {COUNTERS_PREFIX}, which is reserved for counters,")
     if has_prefix(key, USER_COPIES_PREFIX):
-        raise _needs_level_2(f"{name} below {USER_COPIES_PREFIX}, which is reserved for users,")
+        raise _level_2_required_error(f"{subject} below {USER_COPIES_PREFIX}, which is reserved for users,")
 
 
 def _check_branch(branch: Branch) -> None:
     steps = list(map(parse_step, branch))
     for (name, *values), step in zip(branch, steps, strict=True):
         if len(values) > _MAX_STEP_ARGUMENTS.get(name, 0):
-            raise _needs_level_2(f"this form of the step {name}")
+            raise _level_2_required_error(f"this form of the step {name}")
         _check_written_key(f"a key of {name}", step)
     keys = sorted([step.key for step in steps if isinstance(step, DeleteOp)])
     prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
     if len(set(keys)) < len(keys) or any(has_prefix(key, prefixes) for key in keys):
-        raise _needs_level_2("a transaction that deletes the same key twice")
-    if any(has_prefix(later, earlier) for earlier, later in pairwise(prefixes)):
-        raise _needs_level_2("a transaction that deletes two overlapping prefixes")
+        raise _level_2_required_error("a transaction that deletes the same key twice")
+    if any(has_prefix(next_prefix, prefix) for prefix, next_prefix in pairwise(prefixes)):
+        raise _level_2_required_error("a transaction that deletes two overlapping prefixes")

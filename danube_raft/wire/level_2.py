@@ -14,11 +14,18 @@ from danube_raft.wire.byte_key import AnyKey, key_size
 from danube_raft.wire.client import ARGS, OP, Request, parse_operation
 from danube_raft.wire.feature_levels import level_error
 from danube_raft.wire.key_operations import CompactOp
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_KEY_BYTES, MAX_STEPS
-from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, TxnOp, count_items, parse_condition, parse_step
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_KEY_BYTES, MAX_TXN_STEPS
+from danube_raft.wire.transactions import (
+    DeleteRangeStep,
+    RangeStep,
+    TxnOp,
+    count_branch_items,
+    parse_condition,
+    parse_step,
+)
 from danube_raft.wire.user_operations import UserRemoveOp
 
-MAX_NESTED = 10
+MAX_TXN_DEPTH = 10
 MAX_READ_RECORDS = 1_000
 MAX_READ_BYTES = 1 << 20
 """The limits of the same names in `limits.py`, below feature level 3."""
@@ -29,32 +36,32 @@ def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.2.0 would not accept this write."""
     op = parse_operation(request)
     if op.declaration.feature_level == 3:
-        raise _needs_level_3(f"the operation {request[OP]}")
+        raise _level_3_required_error(f"the operation {request[OP]}")
     if isinstance(op, CompactOp) and op.strict:
-        raise _needs_level_3("a strict compaction")
+        raise _level_3_required_error("a strict compaction")
     if isinstance(op, UserRemoveOp) and not is_user_name(op.name):
-        raise _needs_level_3("this user name")
-    if _has_large_lease(request[ARGS:]):
-        raise _needs_level_3("a lease ID of 2^63 or higher")
+        raise _level_3_required_error("this user name")
+    if _has_large_lease_id(request[ARGS:]):
+        raise _level_3_required_error("a lease ID of 2^63 or higher")
     if isinstance(op, TxnOp):
-        if max(count_items(op.then), count_items(op.else_)) > MAX_STEPS:
-            raise _needs_level_3(f"a branch with more than {MAX_STEPS} nested items")
+        if max(count_branch_items(op.then), count_branch_items(op.else_)) > MAX_TXN_STEPS:
+            raise _level_3_required_error(f"a branch with more than {MAX_TXN_STEPS} nested items")
         _check_txn(op, 0)
 
 
-def _needs_level_3(feature: str) -> ProtocolVersion:
+def _level_3_required_error(feature: str) -> ProtocolVersion:
     return level_error(feature, 3)
 
 
-def _has_large_lease(value: Any) -> bool:
+def _has_large_lease_id(value: Any) -> bool:
     if type(value) is tuple:
-        return any(map(_has_large_lease, value))
-    return type(value) is int and value >= FIRST_NEGATIVE_LEASE
+        return any(map(_has_large_lease_id, value))
+    return type(value) is int and value >= FIRST_NEGATIVE_LEASE_ID
 
 
 def _check_txn(txn: TxnOp, depth: int) -> None:
-    if depth > MAX_NESTED:
-        raise _needs_level_3(f"nesting transactions more than {MAX_NESTED} deep")
+    if depth > MAX_TXN_DEPTH:
+        raise _level_3_required_error(f"nesting transactions more than {MAX_TXN_DEPTH} deep")
     for condition in map(parse_condition, txn.compare):
         _check_bounds(condition.key, condition.end)
     for wire_step in txn.then + txn.else_:
@@ -65,9 +72,9 @@ def _check_txn(txn: TxnOp, depth: int) -> None:
             _check_bounds(step.start, step.end)
             # Release 0.2.0 rejects `watchable` even if it is false.
             if len(wire_step) - 1 > _MAX_RANGE_STEP_ARGUMENTS:
-                raise _needs_level_3("the argument watchable in a transaction")
+                raise _level_3_required_error("the argument watchable in a transaction")
 
 
 def _check_bounds(*bounds: AnyKey | None) -> None:
     if any(bound is not None and key_size(bound) > MAX_KEY_BYTES for bound in bounds):
-        raise _needs_level_3(f"a range bound of more than {MAX_KEY_BYTES} bytes")
+        raise _level_3_required_error(f"a range bound of more than {MAX_KEY_BYTES} bytes")

@@ -9,28 +9,28 @@ from __future__ import annotations
 MAX_INTEGER = 2**53
 """Every language represents integers up to this exactly. Revisions, counters and generated IDs never exceed it."""
 
-MAX_LEASE = 2**64 - 1
+MAX_LEASE_ID = 2**64 - 1
 """The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""
-FIRST_NEGATIVE_LEASE = 2**63
+FIRST_NEGATIVE_LEASE_ID = 2**63
 """The first of the lease IDs that are negative for etcd's clients."""
 MAX_KEY_BYTES = 4_096
-MAX_BOUND_BYTES = MAX_KEY_BYTES + 1
+MAX_RANGE_BOUND_BYTES = MAX_KEY_BYTES + 1
 """The longest start or end of a range. The successor of a key is that key followed by a zero byte."""
-MAX_PREFIXES = 64
+MAX_WATCH_PREFIXES = 64
 """Prefixes of one watch."""
 MAX_WATCH_POSITIONS = 1_000
 """Watches in one `watch_positions`."""
-MAX_PATHS = 64
+MAX_PERMISSION_PATHS = 64
 """Paths in a user's read or write permission."""
-MAX_IDS = 1_000_000
+MAX_IDS_PER_ALLOCATION = 1_000_000
 """IDs in one allocation from a counter."""
-MAX_EXPIRED_LEASES = 1_000
+MAX_LEASES_PER_COMMAND = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
-MAX_STEPS = 128
+MAX_TXN_STEPS = 128
 """Conditions of a transaction, and steps in each of its branches."""
 MAX_NESTED_STEPS = 10_000
 """Steps in a branch, including the conditions and steps of its nested transactions."""
-MAX_NESTED = 40
+MAX_TXN_DEPTH = 40
 """The nesting depth of transactions."""
 MAX_READ_RECORDS = 100_000
 MAX_READ_BYTES = 32 << 20
@@ -41,36 +41,36 @@ Every replica does this work while other writes wait.
 
 # A node's settings may exceed the next four limits, but must not be lower.
 
-FRAME_BYTES = 2 << 20
+GUARANTEED_FRAME_BYTES = 2 << 20
 """Every node accepts a frame of this size from a client."""
-FRAME_REQUESTS = 1_000
+GUARANTEED_REQUESTS_PER_FRAME = 1_000
 """Every node accepts this many requests in one frame."""
 WATCH_CREDIT_BYTES = 1 << 20
 """The default credit of a watch. Every node allows at least this much."""
-WATCH_SILENCE_MS = 30_000
+MIN_WATCH_IDLE_TIMEOUT_MS = 30_000
 """No node drops a watch before its client has been silent for this long."""
 
-REQUEST_BYTES = 1_572_864
+MAX_REQUEST_BYTES = 1_572_864
 """The maximum request size.
 
 If one node had a lower limit, it would reject the retry of a write that another node has applied, and the client would
 mistake that rejection for the outcome.
 """
 
-REQUEST_MS = 60_000
+MAX_REQUEST_DURATION_MS = 60_000
 """A node works on a request for at most this long, regardless of the request's deadline."""
 
-WRITE_RETRY_MS = 180_000
+WRITE_RETRY_WINDOW_MS = 180_000
 """A client does not retry a write later than this after its first attempt."""
 
-WRITE_SETTLED_MS = WRITE_RETRY_MS + REQUEST_MS + 60_000
+MAX_WRITE_LIFETIME_MS = WRITE_RETRY_WINDOW_MS + MAX_REQUEST_DURATION_MS + 60_000
 """After this time, no duplicate of a write is still in flight.
 
 It covers the last retry, the time that a node works on it, and a minute of network delay. A session keeps its results
 for longer (see `kv/limits.py`).
 """
 
-SESSION_SERIALS = 4_096
+SESSION_SERIAL_WINDOW = 4_096
 """The outstanding writes of a session span fewer serials than this.
 
 A node rejects a write whose serial is this far above the session's low water, and a client does not send such a write.

@@ -512,7 +512,7 @@ def _build_entries(raw_entries: WireArray) -> tuple[Entry, ...]:
     return tuple(map(_build_entry, raw_entries))
 
 
-_NESTED_BUILDERS: dict[type, Callable[..., Message]] = {
+_NESTED_MESSAGE_BUILDERS: dict[type, Callable[..., Message]] = {
     Committed: lambda entries, *rest: Committed(_build_entries(entries), *rest),
     CompareEntry: lambda request_id, entry: CompareEntry(request_id, _build_entry(entry)),
     LogChunk: lambda first, entries: LogChunk(first, _build_entries(entries)),
@@ -521,7 +521,7 @@ _NESTED_BUILDERS: dict[type, Callable[..., Message]] = {
     ),
     Recovered: lambda hard_state, *rest: Recovered(HardState(*hard_state), *rest),
 }
-_BUILDERS: list[Callable[..., Message]] = [_NESTED_BUILDERS.get(cls, cls) for cls in KINDS]
+_MESSAGE_BUILDERS: list[Callable[..., Message]] = [_NESTED_MESSAGE_BUILDERS.get(cls, cls) for cls in KINDS]
 
 
 def pack(boot_epoch: int, messages: Sequence[Message]) -> bytes:
@@ -532,4 +532,4 @@ def pack(boot_epoch: int, messages: Sequence[Message]) -> bytes:
 def unpack(frame: bytes) -> tuple[int, list[Message]]:
     """Unpack a frame into the boot epoch of its sender, and its messages."""
     boot_epoch, *messages = codec.unpack_with_maps(frame)
-    return boot_epoch, [_BUILDERS[kind](*fields) for kind, *fields in messages]
+    return boot_epoch, [_MESSAGE_BUILDERS[kind](*fields) for kind, *fields in messages]

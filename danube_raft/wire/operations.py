@@ -30,5 +30,7 @@ OPERATIONS: dict[str, Declaration] = {
 }
 """Every declared class whose name ends in `Op`, by operation name. Classes that end in `Step` exist only as steps."""
 
-POLLS = frozenset((watch_operations.WatchPollOp.declaration.name, cluster_operations.LeadershipPollOp.declaration.name))
+LONG_POLL_OPERATIONS = frozenset(
+    (watch_operations.WatchPollOp.declaration.name, cluster_operations.LeadershipPollOp.declaration.name)
+)
 """Long-poll operations, which wait until something changes."""

@@ -348,7 +348,7 @@ Message = (
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
 _KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
-_HEADER_FIELDS = 2 + len(Header._fields)
+_HEADER_FIELD_COUNT = 2 + len(Header._fields)
 _INTEGER_LIMIT = 1 << 63
 """All integers are below this limit. MessagePack allows larger ones, which would overflow in sums and in the log."""
 
@@ -392,14 +392,16 @@ _ARRAY_VALIDATORS: dict[Any, Callable[[WireArray], bool]] = {
 
 
 def _build_schema(message: type[Message]) -> _Schema:
-    hints = (int,) * _HEADER_FIELDS + tuple(get_type_hints(message).values())
+    type_hints = (int,) * _HEADER_FIELD_COUNT + tuple(get_type_hints(message).values())
     defaults = [message._field_defaults.get(name, ...) for name in message._fields]
     return _Schema(
         message,
-        tuple(get_origin(hint) or hint for hint in hints),
-        (...,) * _HEADER_FIELDS + tuple(defaults),
-        itemgetter(*[position for position, hint in enumerate(hints) if hint is int]),
-        tuple((position, _ARRAY_VALIDATORS[hint]) for position, hint in enumerate(hints) if hint in _ARRAY_VALIDATORS),
+        tuple(get_origin(hint) or hint for hint in type_hints),
+        (...,) * _HEADER_FIELD_COUNT + tuple(defaults),
+        itemgetter(*[position for position, hint in enumerate(type_hints) if hint is int]),
+        tuple(
+            (position, _ARRAY_VALIDATORS[hint]) for position, hint in enumerate(type_hints) if hint in _ARRAY_VALIDATORS
+        ),
     )
 
 
@@ -414,7 +416,7 @@ def pack(header: Header, message: Message) -> bytes:
 def unpack(frame: bytes) -> tuple[Header, Message]:
     """Unpack a frame into (header, message). Raises `codec.Malformed` for a frame that no version could have sent."""
     fields = codec.unpack(frame)
-    if type(fields) is not tuple or len(fields) < _HEADER_FIELDS:
+    if type(fields) is not tuple or len(fields) < _HEADER_FIELD_COUNT:
         raise Malformed("a peer message must start with version, kind and a header of five fields")
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
@@ -427,10 +429,10 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     for position, is_valid in array_validators:
         if not is_valid(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
-    header = Header._make(fields[2:_HEADER_FIELDS])
+    header = Header._make(fields[2:_HEADER_FIELD_COUNT])
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
-    message = message_type._make(fields[_HEADER_FIELDS:])
+    message = message_type._make(fields[_HEADER_FIELD_COUNT:])
     if isinstance(message, AppendEntries):
         prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce = message
         entries = _unpack_entries(raw_entries, prev_index, prev_term, header.term)

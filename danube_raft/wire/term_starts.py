@@ -23,7 +23,7 @@ MAX_TERM_STARTS = 1_024
 """Number of recent terms that a node retains and sends."""
 UNKNOWN_CHAIN = bytes(16)
 
-_ROW = struct.Struct(">QQ16s")
+_TERM_START_STRUCT = struct.Struct(">QQ16s")
 
 
 class TermStart(NamedTuple):
@@ -34,18 +34,18 @@ class TermStart(NamedTuple):
     chain: bytes = UNKNOWN_CHAIN
 
 
-def pack_term_starts(starts: Sequence[TermStart]) -> bytes:
+def pack_term_starts(term_starts: Sequence[TermStart]) -> bytes:
     """Pack the newest `MAX_TERM_STARTS` rows."""
-    return b"".join([_ROW.pack(*start) for start in starts[-MAX_TERM_STARTS:]])
+    return b"".join([_TERM_START_STRUCT.pack(*start) for start in term_starts[-MAX_TERM_STARTS:]])
 
 
 def unpack_term_starts(packed: bytes) -> list[TermStart]:
     """Unpack at least one row. Raises `codec.Malformed`."""
-    count, remainder = divmod(len(packed), _ROW.size)
+    count, remainder = divmod(len(packed), _TERM_START_STRUCT.size)
     expect(0 < count <= MAX_TERM_STARTS and not remainder, "the term starts have an invalid size")
-    starts = [TermStart(*row) for row in _ROW.iter_unpack(packed)]
+    term_starts = [TermStart(*row) for row in _TERM_START_STRUCT.iter_unpack(packed)]
     expect(
-        all(older.index < newer.index and older.term < newer.term for older, newer in pairwise(starts)),
+        all(older.index < newer.index and older.term < newer.term for older, newer in pairwise(term_starts)),
         "the indexes and terms of the term starts must increase",
     )
-    return starts
+    return term_starts

@@ -49,7 +49,7 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
-from danube_raft.wire.limits import MAX_NESTED, MAX_NESTED_STEPS, MAX_STEPS
+from danube_raft.wire.limits import MAX_NESTED_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -86,7 +86,7 @@ Branch: TypeAlias = tuple[WireStep, ...]
 
 WireCondition: TypeAlias = tuple[object, ...]
 """A condition on the wire, in either form. `parse_condition` gives access to its fields."""
-SHORT_FORM, LONG_FORM = 3, 5
+SHORT_CONDITION_LENGTH, LONG_CONDITION_LENGTH = 3, 5
 """The number of items in the first and the second form of a condition."""
 
 
@@ -114,7 +114,7 @@ def long_condition(
 
 def parse_condition(condition: WireCondition) -> Comparison:
     """Give names to the items of a condition in either form."""
-    if len(condition) == SHORT_FORM:
+    if len(condition) == SHORT_CONDITION_LENGTH:
         field, key, expected = condition
         condition = field, EQUAL, key, None, expected
     return new_tuple(Comparison, condition)
@@ -222,112 +222,122 @@ def walk_steps(*branches: Branch) -> Iterator[Operation[Any]]:
             yield from walk_steps(step.then, step.else_)
 
 
-def count_items(branch: Branch) -> int:
+def count_branch_items(branch: Branch) -> int:
     """The number of steps, including the conditions and steps of nested transactions."""
     count = len(branch)
     for step in branch:
         if step[STEP_NAME] == TXN:
-            nested = parse_nested_txn(step)
-            count += len(nested.compare) + count_items(nested.then) + count_items(nested.else_)
+            nested_txn = parse_nested_txn(step)
+            count += (
+                len(nested_txn.compare) + count_branch_items(nested_txn.then) + count_branch_items(nested_txn.else_)
+            )
     return count
 
 
 # ---------------------------------------------------------------- validators, see `arguments`
 
 
-def check_conditions(name: str, value: Any) -> Any:
+def check_conditions(arg_name: str, value: Any) -> Any:
     """The conditions of a transaction."""
     return arguments.apply_replacements(
-        value, [_check_condition(name, condition) for condition in _check_list(name, value)]
+        value, [_check_condition(arg_name, condition) for condition in _check_list(arg_name, value)]
     )
 
 
-def _check_condition(name: str, condition: Any) -> Any:
-    if type(condition) is not tuple or len(condition) not in (SHORT_FORM, LONG_FORM):
+def _check_condition(arg_name: str, condition: Any) -> Any:
+    if type(condition) is not tuple or len(condition) not in (SHORT_CONDITION_LENGTH, LONG_CONDITION_LENGTH):
         raise InvalidArgument(
-            f"{name} must be a list of [field, key, expected] or [field, relation, key, end, expected]"
+            f"{arg_name} must be a list of [field, key, expected] or [field, relation, key, end, expected]"
         )
     field, relation, key, end, expected = parse_condition(condition)
     check = FIELDS.get(field) if type(field) is str else None
     if check is None:
-        raise InvalidArgument(f"{name} has an unknown field; expected one of {', '.join(FIELDS)}")
-    is_simple = relation == EQUAL and end is None
-    if not is_simple and (type(relation) is not str or relation not in RELATIONS or field in (EXISTS, EMPTY)):
+        raise InvalidArgument(f"{arg_name} has an unknown field; expected one of {', '.join(FIELDS)}")
+    is_single_key_equality = relation == EQUAL and end is None
+    if not is_single_key_equality and (
+        type(relation) is not str or relation not in RELATIONS or field in (EXISTS, EMPTY)
+    ):
         raise InvalidArgument(
-            f"{name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} does "
-            "not support"
+            f"{arg_name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} "
+            "does not support"
         )
     check_key = (
-        arguments.check_bound if end is not None else arguments.check_prefix if field == EMPTY else arguments.check_key
+        arguments.check_range_bound
+        if end is not None
+        else arguments.check_prefix
+        if field == EMPTY
+        else arguments.check_key
     )
-    canonical_key = check_key(f"a key in {name}", key)
-    canonical_end = None if end is None else arguments.check_bound(f"a range end in {name}", end)
+    canonical_key = check_key(f"a key in {arg_name}", key)
+    canonical_end = None if end is None else arguments.check_range_bound(f"a range end in {arg_name}", end)
     check(f"the expected {field}", expected)
     if canonical_key is None and canonical_end is None:
         return None
     key, end = key if canonical_key is None else canonical_key, end if canonical_end is None else canonical_end
-    return (field, key, expected) if len(condition) == SHORT_FORM else (field, relation, key, end, expected)
+    return (field, key, expected) if len(condition) == SHORT_CONDITION_LENGTH else (field, relation, key, end, expected)
 
 
-def check_branch(name: str, value: Any) -> Any:
+def check_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
-    replacement = _check_steps(name, value, 0)
+    replacement = _check_steps(arg_name, value, 0)
     branch = value if replacement is None else replacement
-    if count_items(branch) > MAX_NESTED_STEPS:
-        raise TooManyOperations(f"{name} has more than {MAX_NESTED_STEPS} items, including nested ones")
-    _collect_writes(name, branch)
+    if count_branch_items(branch) > MAX_NESTED_STEPS:
+        raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_STEPS} items, including nested ones")
+    _collect_writes(arg_name, branch)
     return replacement
 
 
-def check_read_only_branch(name: str, value: Any) -> Any:
+def check_read_only_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch that writes nothing."""
-    replacement = check_branch(name, value)
+    replacement = check_branch(arg_name, value)
     if any(step.declaration.kind != READ and not isinstance(step, TxnOp) for step in walk_steps(value)):
-        raise InvalidArgument(f"{name} must not contain a write")
+        raise InvalidArgument(f"{arg_name} must not contain a write")
     return replacement
 
 
-def _check_steps(name: str, value: Any, depth: int) -> Any:
-    return arguments.apply_replacements(value, [_check_step(name, step, depth) for step in _check_list(name, value)])
+def _check_steps(arg_name: str, value: Any, depth: int) -> Any:
+    return arguments.apply_replacements(
+        value, [_check_step(arg_name, step, depth) for step in _check_list(arg_name, value)]
+    )
 
 
-def _check_step(name: str, step: Any, depth: int) -> Any:
+def _check_step(arg_name: str, step: Any, depth: int) -> Any:
     step_name = step[STEP_NAME] if type(step) is tuple and step else None
     if step_name == TXN:
-        return _check_nested_txn(name, step, depth)
+        return _check_nested_txn(arg_name, step, depth)
     declaration = STEPS.get(step_name) if type(step_name) is str else None
     if declaration is None:
         raise InvalidArgument(
-            f"{name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
+            f"{arg_name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
     values = step[1:]
     if not declaration.min_arguments <= len(values) <= declaration.max_arguments:
         raise InvalidArgument(
-            f"{step_name} in {name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
+            f"{step_name} in {arg_name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
             f"got {len(values)}"
         )
     replacements = [
-        check(f"{argument} of {step_name} in {name}", value)
+        check(f"{argument} of {step_name} in {arg_name}", value)
         for (argument, check, _), value in zip(declaration.checks, values, strict=False)
     ]
     return arguments.apply_replacements(step, [None, *replacements])
 
 
-def _check_nested_txn(name: str, step: WireArray, depth: int) -> Any:
+def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
     if not 2 < len(step) < 5:
-        raise InvalidArgument(f"{TXN} in {name} takes 2 to 3 arguments, got {len(step) - 1}")
-    if depth == MAX_NESTED:
-        raise TooManyOperations(f"{name} has transactions nested more than {MAX_NESTED} deep")
+        raise InvalidArgument(f"{TXN} in {arg_name} takes 2 to 3 arguments, got {len(step) - 1}")
+    if depth == MAX_TXN_DEPTH:
+        raise TooManyOperations(f"{arg_name} has transactions nested more than {MAX_TXN_DEPTH} deep")
     _, compare, *branches = step
-    replacements = [_check_steps(name, branch, depth + 1) for branch in branches]
-    return arguments.apply_replacements(step, [None, check_conditions(name, compare), *replacements])
+    replacements = [_check_steps(arg_name, branch, depth + 1) for branch in branches]
+    return arguments.apply_replacements(step, [None, check_conditions(arg_name, compare), *replacements])
 
 
-def _check_list(name: str, value: Any) -> WireArray:
+def _check_list(arg_name: str, value: Any) -> WireArray:
     if type(value) is not tuple:
-        raise InvalidArgument(f"{name} must be a list")
-    if len(value) > MAX_STEPS:
-        raise TooManyOperations(f"{name} has {len(value)} items; the limit is {MAX_STEPS}")
+        raise InvalidArgument(f"{arg_name} must be a list")
+    if len(value) > MAX_TXN_STEPS:
+        raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {MAX_TXN_STEPS}")
     return value
 
 
@@ -342,22 +352,22 @@ class _WriteSet:
         self.deleted_keys: set[AnyKey] = set()
         self.deleted_spans: list[tuple[AnyKey, AnyKey | None]] = []
 
-    def check_no_conflict(self, name: str, other: "_WriteSet") -> None:
+    def check_no_conflict(self, arg_name: str, other: "_WriteSet") -> None:
         """Raise DuplicateKey if one of the two sets puts a key that the other puts or deletes."""
         if self.put_keys & other.put_keys or self.counters & other.counters:
-            raise DuplicateKey(f"{name} writes the same key twice")
-        self.check_not_deleted_by(name, other)
-        other.check_not_deleted_by(name, self)
+            raise DuplicateKey(f"{arg_name} writes the same key twice")
+        self.check_not_deleted_by(arg_name, other)
+        other.check_not_deleted_by(arg_name, self)
 
-    def check_not_deleted_by(self, name: str, other: "_WriteSet") -> None:
+    def check_not_deleted_by(self, arg_name: str, other: "_WriteSet") -> None:
         """Raise DuplicateKey if this set puts a key that `other` deletes."""
         if self.put_keys & other.deleted_keys:
-            raise DuplicateKey(f"{name} writes the same key twice")
+            raise DuplicateKey(f"{arg_name} writes the same key twice")
         keys = sorted(self.put_keys) if other.deleted_spans else []
         for start, end in other.deleted_spans:
             index = bisect_left(keys, start)
             if index < len(keys) and (end is None or keys[index] < end):
-                raise DuplicateKey(f"{name} writes a key and also deletes a range that contains it")
+                raise DuplicateKey(f"{arg_name} writes a key and also deletes a range that contains it")
 
     def update(self, other: "_WriteSet") -> None:
         """Add the writes of `other`."""
@@ -367,7 +377,7 @@ class _WriteSet:
         self.deleted_spans += other.deleted_spans
 
 
-def _collect_writes(name: str, branch: Branch) -> _WriteSet:
+def _collect_writes(arg_name: str, branch: Branch) -> _WriteSet:
     """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it.
 
     Only one branch of a nested transaction is executed, so its two branches may write the same keys.
@@ -390,12 +400,12 @@ def _collect_writes(name: str, branch: Branch) -> _WriteSet:
         elif isinstance(step, TxnOp):
             nested_txns.append(step)
     if len(writes.put_keys) + len(writes.counters) < put_count:
-        raise DuplicateKey(f"{name} writes the same key twice")
-    writes.check_not_deleted_by(name, writes)
+        raise DuplicateKey(f"{arg_name} writes the same key twice")
+    writes.check_not_deleted_by(arg_name, writes)
     for txn in nested_txns:
-        branch_writes = _collect_writes(name, txn.then), _collect_writes(name, txn.else_)
+        branch_writes = _collect_writes(arg_name, txn.then), _collect_writes(arg_name, txn.else_)
         for nested_writes in branch_writes:
-            writes.check_no_conflict(name, nested_writes)
+            writes.check_no_conflict(arg_name, nested_writes)
         for nested_writes in branch_writes:
             writes.update(nested_writes)
     return writes

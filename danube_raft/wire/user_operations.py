@@ -11,9 +11,9 @@ from danube_raft.wire.permissions import RequiredPermissions
 UserNameArg: TypeAlias = Annotated[str, arguments.check_user_name]
 EtcdNameArg: TypeAlias = Annotated[str, arguments.check_etcd_name]
 EtcdNameOrEmptyArg: TypeAlias = Annotated[str, arguments.check_etcd_name_or_empty]
-PathsArg: TypeAlias = Annotated[tuple[str, ...], arguments.check_paths]
+PathsArg: TypeAlias = Annotated[tuple[str, ...], arguments.check_permission_paths]
 PasswordHashArg: TypeAlias = Annotated[bytes | None, arguments.check_password_hash]
-SecretArg: TypeAlias = Annotated[bytes, arguments.check_secret]
+SecretArg: TypeAlias = Annotated[bytes, arguments.check_token_secret]
 PermissionBoundArg: TypeAlias = Annotated[bytes, arguments.check_permission_bound]
 
 # ---------------------------------------------------------------- user records

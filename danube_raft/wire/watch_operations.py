@@ -36,7 +36,7 @@ def _read_prefixes(prefixes: Prefixes) -> RequiredPermissions:
 
 
 class WatchOp(Operation[EmptyResult], name="watch", kind=WATCH):
-    """Watch one prefix or several. Read the replies with `client.read_frame`.
+    """Watch one prefix or several. Read the replies with `client.read_watch_frame`.
 
     Result: stream of [0, events, their last revision, whether more events of that revision follow] and [1, revision],
     which means that all events up to that revision were delivered.

@@ -130,7 +130,7 @@ def test_put_many_continues_after_on_error(store):
         ("/b", object()),
         5,
         (None, 1),
-        ("/c", "x" * limits.REQUEST_BYTES),
+        ("/c", "x" * limits.MAX_REQUEST_BYTES),
         ("/d", 3),
     ]
     reports = []
@@ -144,7 +144,7 @@ def test_put_many_continues_after_on_error(store):
         "PutResult",
     ]  # fmt: skip
     assert has_no_writes_in_flight(store)
-    assert all(store._pool.serial_permits.try_acquire() for _ in range(limits.SESSION_SERIALS))
+    assert all(store._pool.serial_permits.try_acquire() for _ in range(limits.SESSION_SERIAL_WINDOW))
     assert not store._pool.serial_permits.try_acquire()
 
 
@@ -193,7 +193,7 @@ def test_puts_in_flight_fail_over_with_their_serials(open_store, node, other_nod
 
 
 def test_slow_put_stalls_bulk_write_when_serial_window_is_full(open_store, node, monkeypatch):
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with open_store(node.endpoint) as store:
         node.script += [PROBE, DROP]
         assert store.put_many(generate_pairs(40)) == 40
@@ -201,7 +201,7 @@ def test_slow_put_stalls_bulk_write_when_serial_window_is_full(open_store, node,
 
 
 def test_put_many_without_free_serial_fails_without_sending(open_store, node, monkeypatch):
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 1)
     with open_store(node.endpoint, timeout_ms=800) as store:
         assert store._pool.serial_permits.try_acquire()
         with pytest.raises(errors.Incomplete, match="too many writes"):

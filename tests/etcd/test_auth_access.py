@@ -15,7 +15,7 @@ from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Timeou
 from danube_raft.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
 from danube_raft.node.etcd.records import translate_error
-from danube_raft.wire.client import UNCONFIRMED_LEVEL
+from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
 from tests.etcd.test_client_isolation import error_reply, send_replies
 from tests.etcd.test_port import FakeNodeCall, reply
@@ -57,7 +57,7 @@ def port_with_cluster_key(directory, **extra_settings):
 
 
 def test_auth_enable_error_names_member_with_unconfirmed_feature_level():
-    error = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
+    error = translate_error((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_FEATURE_LEVEL))
     assert (error.status, error.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
 
 

@@ -18,7 +18,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_any
-from danube_raft.wire.limits import REQUEST_BYTES
+from danube_raft.wire.limits import MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
 
 LEASE = 2**64 - 2
@@ -71,17 +71,17 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/fits", bytes(MAX_REWRITABLE_BYTES - len(b"/fits")))
-    file.put(b"/shrunk", bytes(REQUEST_BYTES))
+    file.put(b"/shrunk", bytes(MAX_REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
     for number in range(MAX_KEYS_IN_WARNINGS + 2):
-        file.put(b"/large/%02d" % number, bytes(REQUEST_BYTES))
+        file.put(b"/large/%02d" % number, bytes(MAX_REQUEST_BYTES))
     loaded = load_any(file.save())
     *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
     assert [text.split("'")[1] for text in key_warnings] == [
         f"/large/{number:02}" for number in range(MAX_KEYS_IN_WARNINGS)
     ]
     assert "2 more keys" in summary_warning
-    assert len(loaded.machine.history.records["/large/11"][1]) == REQUEST_BYTES
+    assert len(loaded.machine.history.records["/large/11"][1]) == MAX_REQUEST_BYTES
 
 
 def test_file_locked_by_etcd_is_rejected(tmp_path):

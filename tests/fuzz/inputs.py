@@ -28,7 +28,7 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.wire import client, codec, peer, permissions
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.declarations import READ, WATCH, WRITE
-from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, GUARANTEED_REQUESTS_PER_FRAME
 from danube_raft.wire.operations import OPERATIONS
 from tests.fuzz.etcd_inputs import ETCD_KINDS, EtcdInputs
 from tests.fuzz.values import ValueGenerator
@@ -184,8 +184,8 @@ class InputGenerator:
 
     def _repeated_requests(self, rng):
         fields = (self._widest_read_fields if rng.random() < 0.5 else self._valid_request_fields)(rng)
-        max_count = FRAME_BYTES // (len(codec.pack(fields)) + 8)
-        count = max(min(rng.choice((10, 100, 1_000, FRAME_REQUESTS)), max_count), 1)
+        max_count = GUARANTEED_FRAME_BYTES // (len(codec.pack(fields)) + 8)
+        count = max(min(rng.choice((10, 100, 1_000, GUARANTEED_REQUESTS_PER_FRAME)), max_count), 1)
         # Give each request its own ID and serial, or the node would treat them as one watch or one write.
         packed = []
         for number in range(1, count + 1):

@@ -34,8 +34,8 @@ _TEXTS = [
     "k" * (limits.MAX_KEY_BYTES + 1),
 ]
 _BYTES = [b"", b"v", bytes(32), bytes(65_536)]
-_LARGE_VALUE = bytes(limits.REQUEST_BYTES - 1_000)
-TXN_PART_SIZES = (0, 1, 2, 5, limits.MAX_STEPS)
+_LARGE_VALUE = bytes(limits.MAX_REQUEST_BYTES - 1_000)
+TXN_PART_SIZES = (0, 1, 2, 5, limits.MAX_TXN_STEPS)
 """The possible numbers of conditions or steps in a transaction."""
 
 
@@ -52,9 +52,9 @@ def _build_pool():
     samples = chain(*(sample_arguments for sample_arguments, _ in REQUESTS.values()), *PEER)
     words = chain(*map(_string_constants, (arguments, client, entry, transactions)))
     lists = [
-        (FUZZ_PREFIX,) * limits.MAX_PREFIXES,
-        ("",) * (limits.MAX_PREFIXES + 1),
-        ((1, 0),) * limits.MAX_EXPIRED_LEASES,
+        (FUZZ_PREFIX,) * limits.MAX_WATCH_PREFIXES,
+        ("",) * (limits.MAX_WATCH_PREFIXES + 1),
+        ((1, 0),) * limits.MAX_LEASES_PER_COMMAND,
         (),
     ]
     candidates = [None, True, False, 0.5, *_INTEGERS, *_TEXTS, *_BYTES, *words, *lists, *samples]

@@ -7,7 +7,7 @@ from kv_driver import Driver
 
 from danube_raft.kv.deletion import next_delete_chunk
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.limits import MAX_STEPS
+from danube_raft.wire.limits import MAX_TXN_STEPS
 
 ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 
@@ -62,11 +62,11 @@ def test_delete_chunk_uses_shortest_prefix_within_key_limit():
 
 def test_chunk_respects_transaction_step_limit():
     store = Driver()
-    for number in range(2 * MAX_STEPS):
+    for number in range(2 * MAX_TXN_STEPS):
         store.execute("put", "/p" + chr(0x4E00 + number), b"")
         store.execute("put", "/p" + chr(0x4E00 + number) + "x", b"")
-    _, steps = next_chunk(store, "/p", 3 * MAX_STEPS)
-    assert len(steps) == MAX_STEPS
+    _, steps = next_chunk(store, "/p", 3 * MAX_TXN_STEPS)
+    assert len(steps) == MAX_TXN_STEPS
 
 
 def test_chunks_skip_reserved_keys():

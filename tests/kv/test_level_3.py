@@ -11,7 +11,7 @@ from danube_raft.kv import limits, transaction
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec, level_2
-from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.transactions import TxnOp
 
 MARK_KEY = "/danube-raft/counters/ids"
@@ -34,7 +34,7 @@ def nested_txn(depth):
         ("alarm", 1, "nospace", True),
         ("compact", 5, True),
         ("lease_grant", 5, 2**63),
-        ("put", "/a", b"", False, MAX_LEASE),
+        ("put", "/a", b"", False, MAX_LEASE_ID),
         ("lease_keep_alive", (1, 2**63)),
         ("txn", (("lease", "/a", 2**63),), ()),
         ("txn", (), (nested_txn(11),)),
@@ -126,8 +126,8 @@ def test_read_txn_is_level_independent_and_rejects_writes():
 
 def test_lease_ids_compare_as_signed_numbers():
     store = Driver()
-    store.execute("lease_grant", 10_000, MAX_LEASE)
-    store.execute("put", "/a", b"", False, MAX_LEASE)
+    store.execute("lease_grant", 10_000, MAX_LEASE_ID)
+    store.execute("put", "/a", b"", False, MAX_LEASE_ID)
     outcomes = [store.execute("txn", (("lease", relation, "/a", None, 1),), ())[0] for relation in "<>"]
     assert outcomes == [True, False]
 

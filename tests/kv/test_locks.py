@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, machine, transaction
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.locks import read_queue
-from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.records import KEY
 
 
@@ -175,10 +175,10 @@ def test_leases_are_indexed_by_owner():
 def test_waiter_key_must_fit_key_size_limit(store):
     """No command could name such a key, so other replicas would reject a delete chunk that its proposer applies."""
     name = "n" * (MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
-    store.execute("lease_grant", 10_000, MAX_LEASE)
+    store.execute("lease_grant", 10_000, MAX_LEASE_ID)
     with pytest.raises(errors.RequestTooLarge):
-        store.execute("lock", name, MAX_LEASE)
-    store.execute("lock", name[4:], MAX_LEASE)
+        store.execute("lock", name, MAX_LEASE_ID)
+    store.execute("lock", name[4:], MAX_LEASE_ID)
 
 
 def test_lease_key_listing_stops_at_read_limit(store, monkeypatch):

@@ -26,7 +26,7 @@ from danube_raft.kv.reserved import client_view
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import NO_SUCH_KEY
 from danube_raft.kv.snapshot import encode
-from danube_raft.wire.limits import SESSION_SERIALS
+from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import RELATIONS
 
 NAMES = ("/a", "/a/1", "/a/2", "/ab", "/b", "/b/é", b"/b/\xff", "c", b"\xfe")
@@ -665,4 +665,4 @@ TestMachineMatchesModel = MachineVersusModel.TestCase
 
 def test_session_serial_limit_exceeds_serials_used_by_reference_model():
     """The model uses 20 serials of one session and little data, so that it does not have to implement the limits."""
-    assert SESSION_SERIALS > 30
+    assert SESSION_SERIAL_WINDOW > 30

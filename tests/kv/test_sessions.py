@@ -13,7 +13,12 @@ from danube_raft.kv.restorer import restore
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.entry import KIND_BATCH, Entry
-from danube_raft.wire.limits import REQUEST_MS, SESSION_SERIALS, WRITE_RETRY_MS, WRITE_SETTLED_MS
+from danube_raft.wire.limits import (
+    MAX_REQUEST_DURATION_MS,
+    MAX_WRITE_LIFETIME_MS,
+    SESSION_SERIAL_WINDOW,
+    WRITE_RETRY_WINDOW_MS,
+)
 
 
 @pytest.fixture
@@ -77,20 +82,20 @@ def test_oldest_outstanding_write_is_accepted_at_session_serial_limit(store):
     """The write was lost, and all later writes of its client were applied. Only its completion raises the low-water
     mark, so a session that rejects it is stuck.
     """
-    for serial in range(2, 1 + SESSION_SERIALS):
+    for serial in range(2, 1 + SESSION_SERIAL_WINDOW):
         assert _put(store, serial, 1)[0] == 0
     revision = store.machine.revision
-    assert _put(store, 1 + SESSION_SERIALS, 1)[0] == code(Overloaded)
+    assert _put(store, 1 + SESSION_SERIAL_WINDOW, 1)[0] == code(Overloaded)
     assert store.machine.revision == revision
     assert _put(store, 1, 1)[:2] == (0, revision + 1)
-    assert _put(store, 1 + SESSION_SERIALS, 2)[0] == 0
+    assert _put(store, 1 + SESSION_SERIAL_WINDOW, 2)[0] == 0
     store.check_equal()
 
 
 def test_results_above_low_water_are_never_dropped(store):
-    for serial in range(1, 1 + SESSION_SERIALS):
+    for serial in range(1, 1 + SESSION_SERIAL_WINDOW):
         assert _put(store, serial, 1)[0] == 0
-    for serial in (1, 2, SESSION_SERIALS):
+    for serial in (1, 2, SESSION_SERIAL_WINDOW):
         assert _put(store, serial, 1)[:2] == (0, 1 + serial)
 
 
@@ -115,7 +120,7 @@ def test_new_client_evicts_least_recently_used_session(store, monkeypatch):
     for client_id in (1, 2, 3):
         store.now += 1
         _put(store, 1, client_id=client_id)
-    store.now += WRITE_SETTLED_MS
+    store.now += MAX_WRITE_LIFETIME_MS
     _put(store, 2, client_id=1)
     _put(store, 1, client_id=4)
     assert list(cached_serials(store.machine)) == [3, 1, 4]
@@ -123,7 +128,7 @@ def test_new_client_evicts_least_recently_used_session(store, monkeypatch):
 
 
 def test_session_outlives_retry_window():
-    assert WRITE_RETRY_MS + REQUEST_MS < WRITE_SETTLED_MS < limits.SESSION_IDLE_TIMEOUT_MS
+    assert WRITE_RETRY_WINDOW_MS + MAX_REQUEST_DURATION_MS < MAX_WRITE_LIFETIME_MS < limits.SESSION_IDLE_TIMEOUT_MS
 
 
 def test_session_within_retry_window_is_not_evicted(store, monkeypatch):
@@ -131,7 +136,7 @@ def test_session_within_retry_window_is_not_evicted(store, monkeypatch):
     monkeypatch.setattr(limits, "MAX_SESSIONS", 3)
     for client_id in (1, 2, 3):
         _put(store, 1, client_id=client_id)
-    store.now += WRITE_SETTLED_MS - 1
+    store.now += MAX_WRITE_LIFETIME_MS - 1
     revision = store.machine.revision
     assert _put(store, 1, client_id=4)[0] == code(Overloaded)
     assert _put(store, 1, client_id=1)[:2] == (0, 2), "a retry gets the cached result"
@@ -202,10 +207,10 @@ def test_restored_replica_handles_sessions_identically(seed, monkeypatch):
         if rng.random() < 0.1:
             restored = restore(encode(restored))
         client_id = rng.choice(list(serials))
-        serial = max(1, serials[client_id] + rng.choice((0, 0, 1, 1, 1, -1, 2, SESSION_SERIALS)))
-        serials[client_id] = max(serials[client_id], serial % SESSION_SERIALS)
+        serial = max(1, serials[client_id] + rng.choice((0, 0, 1, 1, 1, -1, 2, SESSION_SERIAL_WINDOW)))
+        serials[client_id] = max(serials[client_id], serial % SESSION_SERIAL_WINDOW)
         low_water = max(0, serial - rng.choice((0, 0, 0, 1, 2)))
-        stamp += rng.choice((0, 0, 1, WRITE_SETTLED_MS if rng.random() < 0.1 else 1))
+        stamp += rng.choice((0, 0, 1, MAX_WRITE_LIFETIME_MS if rng.random() < 0.1 else 1))
         # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
             limits, "MAX_STATE_BYTES", machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_OVERHEAD_BYTES, 5_000))

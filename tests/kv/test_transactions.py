@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import check_call
-from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_STEPS
+from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_TXN_STEPS
 
 
 @pytest.fixture
@@ -165,8 +165,8 @@ def test_txn_writing_a_key_twice_is_rejected(steps):
         (((("version", "/a", b"1"),), ()), errors.InvalidArgument),
         (((("version", "/a"),), ()), errors.InvalidArgument),
         (((("version", "", 1),), ()), errors.KeyEmpty),
-        (((), tuple(("get", "/a") for _ in range(MAX_STEPS + 1))), errors.TooManyOperations),
-        ((tuple(("exists", "/a", True) for _ in range(MAX_STEPS + 1)), ()), errors.TooManyOperations),
+        (((), tuple(("get", "/a") for _ in range(MAX_TXN_STEPS + 1))), errors.TooManyOperations),
+        ((tuple(("exists", "/a", True) for _ in range(MAX_TXN_STEPS + 1)), ()), errors.TooManyOperations),
     ],
 )
 def test_malformed_txn_is_rejected(arguments, error):
@@ -286,4 +286,4 @@ def test_delete_range_over_counters_takes_bounded_cpu_work(store, monkeypatch):
     with pytest.raises(errors.RequestTooLarge):
         store.execute("txn", (), (("delete_range", "/c", None, True),))
     monkeypatch.setattr(ReservedKeys, "covers", None)
-    assert store.execute("txn", (), (("delete_range", "/c"),) * MAX_STEPS) == (True, ((0, None),) * MAX_STEPS)
+    assert store.execute("txn", (), (("delete_range", "/c"),) * MAX_TXN_STEPS) == (True, ((0, None),) * MAX_TXN_STEPS)

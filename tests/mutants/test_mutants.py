@@ -125,7 +125,7 @@ def test_runner_reports_the_test_that_caught_a_mutant():
     assert result.returncode == 0, result.stdout + result.stderr
     first, last = result.stdout.splitlines()
     assert first.startswith(
-        "20-half-is-a-majority-of-votes: caught by tests/raft/test_quorum.py::test_tally_matches_brute_force"
+        "20-half-is-a-majority-of-votes: caught by tests/raft/test_quorum.py::test_vote_tally_matches_brute_force"
     )
     assert last == "1 mutants: 1 caught by unit tests, 0 by the simulator, 0 survived"
 

@@ -67,10 +67,10 @@ def test_node_without_seeds_gets_new_id_if_it_knows_other_members(locked_dir):
     """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
     founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
-    locked_dir._write_founding(founding)
+    locked_dir._write_founding_record(founding)
     (locked_dir.path / "log" / "CURRENT").write_text("damaged")
     assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
-    stored_founding = locked_dir.read_founding()
+    stored_founding = locked_dir.read_founding_record()
     assert unpack_configuration(stored_founding.configuration) == members
 
 

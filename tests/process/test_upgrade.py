@@ -37,7 +37,7 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire import level_2
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.bench.upgrade import (
     await_level,
@@ -415,7 +415,7 @@ def check_level_3_is_rejected(node):
         with pytest.raises(RequestTooLarge):
             store.txn(LARGE_READ)
         with pytest.raises(Rejected):
-            store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE)
+            store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE_ID)
         with pytest.raises(Rejected):
             store._send(ALARM)
 
@@ -461,7 +461,7 @@ def test_feature_level_3_waits_for_last_upgraded_node_and_operator(load_release,
 
         raise_level(cluster)
         assert store.txn(LARGE_READ)
-        assert store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE) == FIRST_NEGATIVE_LEASE
+        assert store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE_ID) == FIRST_NEGATIVE_LEASE_ID
         store._send(ALARM)
         check_digests(cluster)
 

@@ -84,7 +84,7 @@ def test_rejected_proposal_names_the_leader():
     assert core.propose(NO_ORIGIN, b"", 0, 0) == Rejection("not-leader", 2)
 
 
-def test_heartbeat_commits_only_verified_entries():
+def test_heartbeat_commits_only_entries_known_to_match_leader():
     """After a restart a follower's log may differ from the leader's, whatever commit index it receives."""
     recovered = EMPTY._replace(hard_state=HardState(2, 0), last_index=5, runs=((1, 1), (4, 2)))
     core = Core(1, Config(), recovered, random.Random(1), 0)
@@ -188,7 +188,7 @@ def test_log_terms_match_reference_model():
                 assert log.find_conflict_by_term(index, term) == max(candidates, default=3)
 
 
-def test_probing_follows_the_documented_example():
+def test_log_probing_skips_one_conflicting_term_per_rejection():
     leader_log, follower_log = Log(EMPTY, 1 << 20), Log(EMPTY, 1 << 20)
     for log, terms in ((leader_log, (1, 1, 2, 2, 2, 5, 5, 5)), (follower_log, (1, 1, 2, 3, 3, 3, 4))):
         for index, term in enumerate(terms, 1):
@@ -201,7 +201,7 @@ def test_probing_follows_the_documented_example():
     assert probes == [(8, 5), (5, 2), (3, 2)]
 
 
-def test_cache_evicts_only_durable_entries():
+def test_log_cache_evicts_only_durable_entries():
     """Entries that are not yet durable are never evicted. The others are evicted oldest first."""
     log = Log(EMPTY, 300)
     for index in range(1, 11):

@@ -41,7 +41,7 @@ def test_leader_exit_triggers_failover_before_election_timeout(size):
     assert cluster[2].term == 3, "one election was enough"
 
 
-def test_campaign_delay_is_random_and_exceeds_heartbeat():
+def test_campaign_delay_after_disconnect_is_random_and_exceeds_heartbeat():
     """The followers must not all campaign at once, nor before a leader that still lives can restore the contact."""
     cluster = cluster_with_leader()
     before = [cluster[node].next_tick_at() for node in (2, 3)]
@@ -96,7 +96,7 @@ def test_single_disconnected_follower_does_not_disrupt_leader():
     assert count_pre_votes(cluster) > 10
 
 
-def test_heartbeat_after_disconnect_restores_contact():
+def test_heartbeat_after_disconnect_restores_leader_contact():
     cluster = cluster_with_leader()
     disconnect(cluster, 2)
     cluster.inject(2, 1, 2, peer.Heartbeat(0, 2, 0))
@@ -133,7 +133,7 @@ def test_quickly_restarted_leader_returns_as_follower():
     assert {cluster[node].leader_id for node in (1, 2, 3)} <= {2, 3}
 
 
-def test_transfer_completes_despite_leader_disconnect():
+def test_leadership_transfer_completes_despite_leader_disconnect():
     cluster = cluster_with_leader()
     assert cluster[1].transfer_leadership(2, cluster.now) is None
     cluster.process_output(cluster.world.nodes[1])

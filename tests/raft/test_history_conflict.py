@@ -52,7 +52,7 @@ def test_node_stops_if_leader_lacks_its_committed_entries(new_entry_count):
 
 
 @pytest.mark.parametrize("new_entry_count", [0, 20], ids=["shorter", "longer"])
-def test_conflicting_match_index_does_not_advance_commit(new_entry_count):
+def test_match_index_from_divergent_log_does_not_advance_commit(new_entry_count):
     """A follower may report its match index in a heartbeat reply, before it has seen any entry of the leader."""
     cluster = cluster_after_majority_loss(0)
     cluster.down_nodes = {1, 3}
@@ -75,7 +75,7 @@ def test_append_below_commit_index_acks_only_its_own_entries():
     assert cluster.inject(1, 2, cluster[2].term, append) == [(cluster[2].term, peer.AppendReply(True, 2, 0, 0, True))]
 
 
-def test_term_before_purged_index_conflicts_only_if_higher():
+def test_append_in_purged_range_conflicts_only_if_its_term_is_higher():
     cluster = cluster_after_majority_loss(0)
     replies = cluster.inject(1, 3, 9, peer.AppendEntries(2, 1, 2, 0, ()))
     assert replies == []

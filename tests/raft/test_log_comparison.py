@@ -54,7 +54,7 @@ def parse_log(text):
         pytest.param("", "1a 2b", 0, 0, id="empty follower"),
     ],
 )
-def test_comparison_returns_the_conflicting_index(follower, leader, commit_index, expected):
+def test_log_comparison_returns_the_conflicting_index(follower, leader, commit_index, expected):
     assert compare(parse_log(follower), parse_log(leader), commit_index) == expected
 
 
@@ -84,7 +84,7 @@ def test_logs_of_one_history_never_conflict():
         assert compare(follower, leader, commit_index, *purges) == 0, seed
 
 
-def test_committed_entry_of_another_history_conflicts_despite_purges():
+def test_divergent_committed_entry_is_detected_despite_log_purges():
     for seed in range(2_000):
         rng = random.Random(seed)
         shared = extend([], [1, 2], "a", rng)

@@ -44,7 +44,7 @@ def change_members(cluster, leader, target):
         ((1, 2, 3), (1, 4, 5)),
     ],
 )
-def test_change_ends_with_only_the_new_members(old, new):
+def test_membership_change_ends_with_only_the_new_members(old, new):
     cluster = start_cluster(old, new)
     assert change_members(cluster, 1, members(*new)) is None
     assert set(cluster[1].configuration.outgoing) == set(old), "both majorities count until the change is committed"
@@ -58,7 +58,7 @@ def test_change_ends_with_only_the_new_members(old, new):
     assert {cluster[node].applied_index for node in new} == {cluster[1].last_index}
 
 
-def test_change_needs_majority_of_old_and_new_voters():
+def test_membership_change_needs_majority_of_old_and_new_voters():
     for isolated in ((2, 3), (4, 5)):
         cluster = start_cluster((1, 2, 3), (1, 4, 5))
         cluster.isolate(*isolated)
@@ -80,7 +80,7 @@ def test_removed_leader_transfers_leadership_after_commit():
     assert cluster[1].role == "follower", "a removed node does not campaign"
 
 
-def test_removed_leader_steps_down_if_target_cannot_campaign():
+def test_removed_leader_steps_down_if_transfer_target_cannot_campaign():
     """Node 2 has restarted and acknowledges entries, but its state is not loaded. The leader must not retry it
     forever.
     """
@@ -95,7 +95,7 @@ def test_removed_leader_steps_down_if_target_cannot_campaign():
     assert cluster[3].role == "leader"
 
 
-def test_second_concurrent_change_is_rejected():
+def test_second_concurrent_membership_change_is_rejected():
     cluster = start_cluster((1, 2, 3), (4, 5))
     assert change_members(cluster, 1, members(1, 2, 3, 4)) is None
     assert change_members(cluster, 1, members(1, 2, 3, 5)) == CHANGE_IN_PROGRESS
@@ -104,7 +104,7 @@ def test_second_concurrent_change_is_rejected():
     assert change_members(cluster, 1, members(1, 2, 3, 5)) is None
 
 
-def test_change_is_rejected_before_first_commit_of_term():
+def test_membership_change_is_rejected_before_first_commit_of_term():
     cluster = Cluster(3)
     cluster.isolate(1)
     cluster.fire_timer(1)
@@ -130,7 +130,7 @@ def test_change_is_rejected_before_first_commit_of_term():
     raise AssertionError("no leader was elected")
 
 
-def test_change_without_voters_is_rejected():
+def test_membership_change_to_zero_voters_is_rejected():
     cluster = start_cluster((1, 2, 3))
     assert change_members(cluster, 1, members(learners=(1, 2, 3))) == NO_VOTERS
 
@@ -148,7 +148,7 @@ def test_learner_joins_and_is_promoted():
     )
 
 
-def test_new_leader_completes_change_of_predecessor():
+def test_new_leader_completes_membership_change_of_predecessor():
     cluster = start_cluster((1, 2, 3), (4, 5))
     assert change_members(cluster, 1, members(1, 4, 5)) is None
     cluster.deliver()
@@ -164,7 +164,7 @@ def test_new_leader_completes_change_of_predecessor():
     assert {member.node_id for member in configuration.members} in ({1, 4, 5}, {1, 2, 3})
 
 
-def test_random_changes_and_partitions_preserve_safety():
+def test_random_membership_changes_and_partitions_preserve_safety():
     """`Cluster` checks that each term has one leader, and `Node` that entries are delivered in order."""
     change_count = 0
     for seed in range(60):
@@ -189,7 +189,7 @@ def test_random_changes_and_partitions_preserve_safety():
     assert change_count > 300
 
 
-def test_joining_node_catches_up_before_it_counts():
+def test_joining_node_catches_up_before_it_counts_for_quorum():
     cluster = start_cluster((1, 2, 3), (4,))
     for _ in range(5):
         cluster.propose(1)
@@ -235,7 +235,7 @@ def test_joining_nodes_do_not_count_for_commit():
     assert cluster[1].commit_index == before
 
 
-def test_restart_during_change_keeps_joint_configuration():
+def test_restart_during_membership_change_keeps_joint_configuration():
     """Otherwise the new members could elect a leader without the old ones."""
     cluster = start_cluster((1, 2, 3), (1, 4, 5))
     assert change_members(cluster, 1, members(1, 4, 5)) is None

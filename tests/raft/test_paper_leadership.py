@@ -43,7 +43,7 @@ def test_uncommitted_configuration_takes_effect():
     assert cluster[1].role == "candidate"
 
 
-def test_learner_receives_entries_but_never_counts():
+def test_learner_receives_entries_but_never_counts_for_quorum():
     """§6 "non-voting members", thesis §4.2.1: its vote, its ack and its ReadIndex reply do not count."""
     members = [Member(node, VOTER, "r", "c") for node in (1, 2, 3)] + [
         Member(node, LEARNER, "r", "c") for node in (4, 5)
@@ -66,7 +66,7 @@ def test_learner_receives_entries_but_never_counts():
     assert cluster[1].role == "pre-candidate"
 
 
-def test_removed_leader_does_not_count_itself():
+def test_removed_leader_does_not_count_itself_for_quorum():
     """§6: it "does not include itself in majorities", and leads on until the configuration is committed."""
     cluster = Cluster(3)
     cluster.elect(1)

@@ -222,7 +222,7 @@ def test_follower_commits_only_up_to_last_matched_entry():
 # ---------------------------------------------------------------- §5.4 safety
 
 
-def test_older_term_entry_is_not_committed_by_counting():
+def test_older_term_entry_is_not_committed_by_counting_replicas():
     """§5.4.2, Figure 8: only an entry of the leader's own term is; then the older ones are, with it."""
     terms = {node: HardState(3, 0) for node in (1, 2, 3, 4, 5)}
     logs = {1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}
@@ -357,7 +357,7 @@ def test_committed_entries_survive_crash_of_all_nodes():
     assert payloads[0][2:12] == [b"%d" % number for number in range(10)]
 
 
-def test_paused_leader_commits_and_confirms_nothing():
+def test_paused_leader_commits_no_entry_and_confirms_no_read():
     """§5.5, §8: it wakes up in its old term; it commits and confirms nothing, and follows the new leader."""
     cluster = cluster_with_leader()
     cluster.down_nodes = {1}
@@ -428,7 +428,7 @@ def test_read_needs_quorum_of_later_heartbeat_replies():
     assert cluster.read_result(1, 1) == 2
 
 
-def test_read_does_not_join_round_in_flight():
+def test_read_does_not_join_read_index_round_in_flight():
     """More may have been committed since, by this leader or by the next one."""
     cluster = cluster_with_leader()
     cluster.isolate(1)

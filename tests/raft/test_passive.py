@@ -72,7 +72,7 @@ def test_passive_node_neither_votes_nor_campaigns():
     assert node.core.take_output().write is None
 
 
-def test_passive_node_never_delivers_conflicting_suffix():
+def test_passive_node_never_applies_conflicting_log_suffix():
     """The other nodes may have overwritten the entry. Being durable here does not make it committed."""
     cluster = Cluster(3, logs={1: [1, 1, 3, 3], 2: [1, 1, 3, 3], 3: [1, 1, 2, 2, 2]})
     cluster.isolate(3)
@@ -85,7 +85,7 @@ def test_passive_node_never_delivers_conflicting_suffix():
     assert cluster[3].passive_commit_index == -1
 
 
-def test_passive_node_commits_only_verified_entries():
+def test_passive_node_commits_only_entries_known_to_match_leader():
     cluster = cluster_with_leader()
     node = restart_as_passive(cluster, 3)
     term, last = cluster[1].term, cluster[3].last_index

@@ -52,7 +52,7 @@ def test_quorum_value_matches_brute_force(voters, outgoing):
 
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
-def test_tally_matches_brute_force(voters, outgoing):
+def test_vote_tally_matches_brute_force(voters, outgoing):
     """Won if the granted votes form a quorum; lost if even all voters that have not rejected would not."""
     nodes = tuple(sorted({*voters, *outgoing}))
     for ballots in product((None, True, False), repeat=len(nodes)):

@@ -24,13 +24,13 @@ def heartbeat_receivers(cluster):
     return sorted(header.receiver for header, message in sent if isinstance(message, peer.Heartbeat))
 
 
-def test_witnessed_read_of_three_voters_needs_no_heartbeat():
+def test_forwarded_read_with_three_voters_needs_no_heartbeat_round():
     cluster = cluster_with_leader()
     assert forward_read(cluster, 2) == cluster[1].commit_index
     assert cluster.pop_sent() == []
 
 
-def test_witness_receives_commit_index_of_its_read():
+def test_forwarding_follower_receives_commit_index_of_its_read():
     cluster = cluster_with_leader()
     cluster.propose(1)
     while cluster.step_once():
@@ -50,7 +50,7 @@ def test_forwarded_read_does_not_confirm_leaders_own_read():
 
 
 @pytest.mark.parametrize(("size", "learner"), [(5, False), (4, False), (3, True)])
-def test_witness_without_quorum_waits_for_round(size, learner):
+def test_forwarded_read_needs_heartbeats_if_sender_completes_no_quorum(size, learner):
     *others, last = voters(range(1, size + 1)).members
     cluster = cluster_with_leader(size, Configuration((*others, last._replace(kind=LEARNER) if learner else last)))
     assert forward_read(cluster, size) is None
@@ -58,7 +58,7 @@ def test_witness_without_quorum_waits_for_round(size, learner):
     assert cluster.world.nodes[1].read_results[size, 1, 1] == cluster[1].commit_index
 
 
-def test_witness_must_complete_both_joint_majorities():
+def test_forwarded_read_skips_heartbeats_only_with_both_joint_majorities():
     cluster = cluster_with_leader(5)
     assert cluster[1].change_membership(voters((1, 2, 3)), 0, cluster.now) is None
     assert forward_read(cluster, 2) is None
@@ -70,7 +70,7 @@ def test_removed_leader_does_not_count_itself_for_reads():
     assert forward_read(cluster, 2) is None
 
 
-def test_witnessed_read_waits_for_first_commit_of_term():
+def test_forwarded_read_waits_for_first_commit_of_term():
     cluster = Cluster(3)
     cluster.fire_timer(1)
     while cluster[1].role != "leader":
@@ -82,7 +82,7 @@ def test_witnessed_read_waits_for_first_commit_of_term():
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_nodes_in_newer_term_are_no_witnesses_for_old_leader(restarts):
+def test_read_forwarded_in_newer_term_does_not_confirm_old_leader(restarts):
     cluster = cluster_with_leader()
     assert cluster[1].transfer_leadership(2, cluster.now) is None
     cluster.process_output(cluster.world.nodes[1])
@@ -99,7 +99,7 @@ def test_nodes_in_newer_term_are_no_witnesses_for_old_leader(restarts):
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_later_rounds_are_sent_only_to_a_quorum(size):
+def test_later_read_index_rounds_are_sent_only_to_a_quorum(size):
     cluster = cluster_with_leader(size)
     for counter, peers in (1, size - 1), (2, size // 2), (3, size // 2):
         cluster.read(1, counter)
@@ -123,7 +123,7 @@ def test_unresponsive_read_quorum_member_is_replaced():
     assert heartbeat_receivers(cluster) == [3]
 
 
-def test_steady_reads_do_not_postpone_round_to_other_peers():
+def test_steady_reads_do_not_delay_read_index_fallback_to_other_peers():
     cluster = cluster_with_leader()
     cluster.read(1, 0)
     cluster.settle()

@@ -52,7 +52,7 @@ def test_batch_of_proposals_costs_five_messages(proposals):
     assert count_by_type(cluster) == {"AppendEntries": 3, "AppendReply": 2}
 
 
-def test_commit_is_sent_immediately_only_to_waiting_node():
+def test_commit_index_is_sent_at_once_only_to_node_with_waiting_clients():
     """The others learn it with the next entries, or a few ms later."""
     cluster = cluster_with_leader()
     leader = cluster.world.nodes[1]
@@ -89,7 +89,7 @@ def test_follower_outside_quorum_gets_batched_entries():
     assert cluster[3].commit_index == 5
 
 
-def test_slow_follower_stays_deferred_after_catching_up():
+def test_appends_to_slow_follower_stay_deferred_after_it_catches_up():
     cluster = cluster_with_leader()
     cluster.stalled_disks = {2}
     cluster.propose(1)
@@ -110,7 +110,7 @@ def test_follower_with_waiting_clients_gets_entries_immediately():
     assert append_sizes_to(cluster, 3) == [1]
 
 
-def test_waiting_follower_gets_commit_despite_deferrable_entries():
+def test_commit_index_is_not_deferred_for_follower_with_waiting_clients():
     cluster = cluster_with_leader()
     leader = cluster.world.nodes[1]
     for seq, origin in enumerate((1, 3, 1)):
@@ -121,7 +121,7 @@ def test_waiting_follower_gets_commit_despite_deferrable_entries():
     assert cluster[3].commit_index >= 4
 
 
-def test_deferred_follower_replaces_slow_follower_in_quorum():
+def test_follower_with_deferred_appends_replaces_slow_follower_in_quorum():
     """One entry is delayed by 5 ms. After that, the slow follower is the deferred peer."""
     cluster = cluster_with_leader()
     cluster.stalled_disks = {2}
@@ -186,7 +186,7 @@ def test_read_round_costs_one_heartbeat_per_follower():
     assert count_by_type(cluster) == {"Heartbeat": 2, "HeartbeatReply": 2}
 
 
-def test_empty_append_is_acked_only_for_new_match():
+def test_empty_append_is_acked_only_if_it_advances_match_index():
     """Only once: it shows a restarted follower that its log matches. Later ones only carry the commit index."""
     cluster = Cluster(3, logs={1: [1, 2, 2]})
     empty_append = peer.AppendEntries(3, 2, 3, 0, ())
@@ -430,7 +430,7 @@ def test_lost_acknowledged_entry_does_not_count_for_commit():
     assert cluster[1].commit_index == 3
 
 
-def test_inherited_uncommitted_entries_count_toward_limit():
+def test_new_leader_counts_inherited_entries_toward_uncommitted_limit():
     """Otherwise each leader change would allow another full window of entries that cannot be committed."""
     cluster = cluster_with_leader(uncommitted_max_bytes=1_000)
     cluster.stalled_disks = {2, 3}

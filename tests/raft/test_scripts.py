@@ -10,7 +10,7 @@ SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script_produces_expected_output(path, rewrite):
+def test_raft_scenario_script_matches_its_golden_output(path, rewrite):
     """The cores produce the output that the script expects."""
     actual = script.run(path)
     if rewrite:

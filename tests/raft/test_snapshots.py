@@ -91,7 +91,7 @@ def test_reset_log_continues_after_snapshot():
     assert [log_entry.index for log_entry in raft_log.slice(10, 1_000)] == [10]
 
 
-def test_loaded_snapshot_returns_credit_of_delivered_entries():
+def test_loaded_snapshot_frees_apply_window_of_delivered_entries():
     """Entries are delivered before the snapshot that contains them is loaded.
 
     The state machine skips them without reporting them as applied. Their credit must still be returned, or delivery
@@ -107,7 +107,7 @@ def test_loaded_snapshot_returns_credit_of_delivered_entries():
     assert [log_entry.index for log_entry in delivery.next_entries(5, raft_log)] == [3]
 
 
-def test_install_drops_configurations_of_discarded_entries():
+def test_snapshot_install_drops_configurations_of_discarded_entries():
     """Otherwise the voters of a lost entry would decide elections."""
     snapshot_configuration, discarded_configuration = (
         Configuration(tuple(Member(n, VOTER, "", "") for n in ids)) for ids in ((1, 2, 3), (1, 8, 9))
@@ -163,7 +163,7 @@ def test_leader_survives_purge_with_appends_in_flight():
     assert cluster[1].role == "leader"
 
 
-def test_purge_during_full_window_switches_peer_to_snapshot():
+def test_purge_with_full_inflight_window_switches_peer_to_snapshot():
     """The leader no longer has the terms before the purged index, and must not look them up."""
     cluster = Cluster(3, inflight_max_messages=1)
     cluster.elect(1)
@@ -198,7 +198,7 @@ def test_replication_resumes_after_installed_snapshot():
     assert node.delivered[0].index == snapshot.index + 1
 
 
-def test_node_neither_appends_nor_campaigns_during_install():
+def test_node_neither_appends_nor_campaigns_during_snapshot_install():
     cluster = cluster_with_lagging_follower()
     node = cluster.world.nodes[3]
     cluster.stalled_disks = {3}
@@ -217,7 +217,7 @@ def test_node_neither_appends_nor_campaigns_during_install():
     assert cluster[3].commit_index == cluster[1].commit_index
 
 
-def test_node_campaigns_after_install_if_leader_was_lost():
+def test_node_campaigns_after_snapshot_install_if_leader_was_lost():
     """The election timer expired during the install, and there may be no other node to start an election."""
     cluster = cluster_with_lagging_follower()
     node = cluster.world.nodes[3]
@@ -243,7 +243,7 @@ def test_obsolete_or_concurrent_snapshot_is_rejected():
 
 
 @pytest.mark.parametrize("matches", [True, False])
-def test_install_keeps_log_suffix_only_if_entry_matches(matches):
+def test_snapshot_install_keeps_log_suffix_only_if_last_entry_matches(matches):
     """Otherwise a crash would bring back the entries that conflict with the snapshot."""
     cluster = Cluster(3, logs={1: [1, 1, 1, 1, 1], 2: [1], 3: [1]})
     node = cluster.world.nodes[1]
@@ -268,7 +268,7 @@ def test_empty_node_gets_configuration_from_snapshot():
     assert cluster[3].configuration == cluster[1].configuration
 
 
-def test_install_clears_uncommitted_size():
+def test_snapshot_install_clears_uncommitted_size():
     """Dropped entries must not use up the limit for new ones."""
     cluster = Cluster(3, logs={1: [1], 2: [1], 3: [1]})
     node = cluster.world.nodes[1]
@@ -281,7 +281,7 @@ def test_install_clears_uncommitted_size():
     assert cluster[1]._state.uncommitted.size_bytes == 0
 
 
-def test_vote_during_install_is_persisted():
+def test_vote_during_snapshot_install_is_persisted():
     cluster = Cluster(3, logs={1: [1, 1, 1], 2: [1], 3: [1]})
     node = cluster.world.nodes[1]
     cluster.stalled_disks = {1}
@@ -299,7 +299,7 @@ def test_vote_during_install_is_persisted():
 
 
 @pytest.mark.parametrize("synced", [False, True])
-def test_crash_during_install_leaves_old_or_new_log(synced):
+def test_crash_during_snapshot_install_leaves_old_or_new_log(synced):
     """The old log, until the log-writer has written the installation; then the new one."""
     cluster = cluster_with_lagging_follower()
     snapshot, node = newest_snapshot(cluster.world.nodes[1]), cluster.world.nodes[3]
@@ -356,7 +356,7 @@ def test_gap_between_snapshot_and_log_raises_assertion():
         node.core.on_state_loaded(index - 1, cluster.now)
 
 
-def test_install_is_ordered_after_pending_write():
+def test_snapshot_install_is_ordered_after_pending_log_write():
     cluster = cluster_with_lagging_follower()
     node = cluster.world.nodes[3]
     cluster.stalled_disks = {3}

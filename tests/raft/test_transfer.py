@@ -21,7 +21,7 @@ def count_timeout_now(cluster):
     return sum(isinstance(message, peer.TimeoutNow) for message in cluster.pop_sent())
 
 
-def test_transfer_skips_pre_vote():
+def test_leadership_transfer_skips_pre_vote():
     """Pre-votes would be rejected, because all nodes are in contact with the leader."""
     cluster = cluster_with_leader()
     assert transfer(cluster, 2) is None
@@ -60,7 +60,7 @@ def test_failed_transfer_election_is_retried_with_pre_vote():
     assert all(isinstance(message, peer.RequestPreVote) for message in requests)
 
 
-def test_transfer_to_learner_is_rejected():
+def test_leadership_transfer_to_learner_is_rejected():
     """The learner would win the election without being a voter (hashicorp GH-570)."""
     members = (Member(1, VOTER, "a", "a"), Member(2, VOTER, "b", "b"), Member(3, LEARNER, "c", "c"))
     cluster = cluster_with_leader(configuration=Configuration(members))
@@ -70,7 +70,7 @@ def test_transfer_to_learner_is_rejected():
     assert cluster[2].role == "leader"
 
 
-def test_transfer_to_passive_peer_is_rejected():
+def test_leadership_transfer_to_passive_peer_is_rejected():
     """A passive peer would not campaign, because its disk is full."""
     cluster = cluster_with_leader()
     term, last = cluster[1].term, cluster[1].last_index
@@ -80,7 +80,7 @@ def test_transfer_to_passive_peer_is_rejected():
     assert transfer(cluster, 0) == UNFIT
 
 
-def test_transfer_to_unresponsive_peer_is_rejected():
+def test_leadership_transfer_to_unresponsive_peer_is_rejected():
     """The transfer would block writes needlessly."""
     cluster = cluster_with_leader()
     cluster.isolate(3)
@@ -91,7 +91,7 @@ def test_transfer_to_unresponsive_peer_is_rejected():
     assert cluster[2].role == "leader"
 
 
-def test_target_that_becomes_passive_gets_no_timeout_now():
+def test_transfer_target_that_becomes_passive_gets_no_timeout_now():
     cluster = cluster_with_leader()
     cluster.stalled_disks.add(2)
     cluster.propose(1)
@@ -104,7 +104,7 @@ def test_target_that_becomes_passive_gets_no_timeout_now():
     assert cluster[1].role == "leader"
 
 
-def test_lagging_target_catches_up_before_timeout_now():
+def test_lagging_transfer_target_catches_up_before_timeout_now():
     """A target that campaigns too early would lose, leaving the cluster without a leader (hashicorp GH-581)."""
     cluster = cluster_with_leader()
     cluster.stalled_disks.add(2)
@@ -133,7 +133,7 @@ def test_transfer_to_dead_target_aborts_after_election_timeout():
     assert cluster[1].role == "leader"
 
 
-def test_aborted_transfer_allows_another_target():
+def test_aborted_leadership_transfer_allows_another_target():
     """The first target must receive no further TimeoutNow, because two concurrent elections would compete."""
     cluster = cluster_with_leader()
     cluster.cut_links.add((1, 2))
@@ -190,7 +190,7 @@ def test_ineligible_node_ignores_timeout_now(state):
     assert cluster[2].role == "follower"
 
 
-def test_reads_are_confirmed_during_transfer_but_not_after():
+def test_leader_confirms_reads_during_leadership_transfer_but_not_after():
     """A node that confirms a round of this term has not voted in a newer term."""
     cluster = cluster_with_leader()
     cluster.down_nodes.add(2)
@@ -206,7 +206,7 @@ def test_reads_are_confirmed_during_transfer_but_not_after():
     assert cluster.read_result(1, 2) == -1
 
 
-def test_repeated_transfers_lose_no_entries():
+def test_repeated_leadership_transfers_lose_no_entries():
     cluster = cluster_with_leader(size=5)
     leader = 1
     for to in (2, 3, 4, 5, 1, 3):
@@ -221,7 +221,7 @@ def test_repeated_transfers_lose_no_entries():
     assert cluster[3].commit_index == cluster[3].last_index
 
 
-def test_low_space_peer_is_target_only_if_named():
+def test_peer_low_on_disk_space_is_transfer_target_only_if_requested():
     """Leadership would only move on again, but an administrator's explicit choice is respected."""
     cluster = cluster_with_leader()
     cluster[2].low_space = True
@@ -236,7 +236,7 @@ def test_low_space_peer_is_target_only_if_named():
 
 
 @pytest.mark.parametrize(("stopped", "expected_leader"), [(2, 3), (3, 2)])
-def test_unreachable_peer_is_not_chosen_as_target(stopped, expected_leader):
+def test_unreachable_peer_is_not_chosen_as_transfer_target(stopped, expected_leader):
     """The peer has the whole log, and has not timed out yet.
 
     The cluster would be without a leader until an election.

@@ -161,7 +161,7 @@ class Disk(MemoryLog):
     @property
     def log_bounds(self):
         """(purged index, last index) of the log, including changes that are not durable yet."""
-        return self._purged.index, self._last.index
+        return self._purged_position.index, self._last_position.index
 
     def _refresh_log_bounds(self):
         """Read the log's bounds while the node is down. The first call also initializes the log's format."""

@@ -18,10 +18,10 @@ class MemoryDataDir:
     def read_identity(self):
         return self._identity
 
-    def read_founding(self):
+    def read_founding_record(self):
         return self._founding
 
-    def save_founding(self, founding):
+    def save_founding_record(self, founding):
         """Record `founding`, replacing any earlier founding record."""
         assert self._identity.cluster_id == 0, "a cluster member never saves a founding record"
         self._on_step("before promise")

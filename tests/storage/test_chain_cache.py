@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.errors import Corrupt
 from danube_raft.storage import chain_cache, entry_format
-from danube_raft.storage.chain_cache import MIN_ENTRY_BYTES
+from danube_raft.storage.chain_cache import MIN_CACHED_ENTRY_BYTES
 from danube_raft.storage.inspection import InspectedLog
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.recovery import LogBase
@@ -15,7 +15,7 @@ from danube_raft.wire.local import Write
 
 
 def large_entry(index, term=1, byte=b"a"):
-    return Entry(index, term, KIND_BATCH, index, 0, (1, 1, index), byte * MIN_ENTRY_BYTES)
+    return Entry(index, term, KIND_BATCH, index, 0, (1, 1, index), byte * MIN_CACHED_ENTRY_BYTES)
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def reopen(store):
     return store.open()
 
 
-def test_open_uses_cached_hashes_but_inspection_does_not(store, hashed_entries):
+def test_log_open_uses_cached_chain_hashes_but_inspection_does_not(store, hashed_entries):
     last = store.last
     assert (reopen(store).last, len(hashed_entries)) == (last, 0)
     store.close()
@@ -69,7 +69,7 @@ def test_unusable_cached_hash_is_recomputed(store, hashed_entries, fault):
     assert (reopen(store).last, len(hashed_entries)) == (last, 1)
 
 
-def test_replaced_entry_with_valid_crc_breaks_chain(store):
+def test_replaced_entry_with_valid_crc_breaks_hash_chain(store):
     other = entry_format.encode(large_entry(3, byte=b"b"), store.position_at(2).chain)
     overwrite(store, store.database.log_family, (3).to_bytes(8), other)
     with pytest.raises(Corrupt, match="entry 4 does not follow entry 3"):
@@ -83,7 +83,7 @@ def test_corrupt_payload_is_detected_despite_cached_hash(store):
         reopen(store)
 
 
-def test_cache_follows_truncations_and_purges(store):
+def test_chain_hash_cache_follows_log_truncations_and_purges(store):
     store.write([Write(2, 4, (large_entry(4, term=2),), None)])
     store.purge(2, LogBase())
     last = store.last

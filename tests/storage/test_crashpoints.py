@@ -32,7 +32,7 @@ def test_workload_without_crash_persists_final_state(shim, tmp_path):
     assert calls > 100
 
 
-def test_acknowledged_writes_survive_crash_at_sampled_calls(shim, tmp_path):
+def test_acknowledged_writes_survive_crash_at_sampled_system_calls(shim, tmp_path):
     _, calls = run_workload(shim, tmp_path / "work", None)
     for number in range(1, calls + 1, SAMPLE):
         crash = Crash(number, BEFORE if number % 2 else "after")

@@ -55,7 +55,7 @@ def with_checksum(fields):
 
 
 @pytest.mark.parametrize("mode", [None, 0o755, 0o750, 0o1777])
-def test_data_dir_is_made_private_unless_sticky(path, mode):
+def test_data_dir_is_made_private_unless_sticky_bit_is_set(path, mode):
     """A directory with the sticky bit, such as /tmp, does not belong to the node."""
     if mode is not None:
         path.mkdir(parents=True)
@@ -120,7 +120,7 @@ def test_new_directory_gets_stable_identity(data_dir, path):
     assert acquire_dir(path).read_identity() == first
 
 
-def test_expect_data_rejects_empty_directory_without_writing(path):
+def test_expect_data_setting_rejects_empty_directory_without_writing(path):
     """A volume may be mounted there later, which would hide whatever the node writes now."""
     with pytest.raises(ConfigInvalid, match="is empty, but expect_data is set"):
         DataDir(path).check_has_data()
@@ -131,7 +131,7 @@ def test_expect_data_rejects_empty_directory_without_writing(path):
     assert [file.name for file in path.iterdir()] == ["lost+found"]
 
 
-def test_expect_data_accepts_directory_with_identity(data_dir, path):
+def test_expect_data_setting_accepts_directory_with_identity(data_dir, path):
     data_dir.load_or_create_identity(secrets.randbelow)
     DataDir(path).check_has_data()
 
@@ -180,40 +180,40 @@ def build_founding(count, cluster_id=99):
 @pytest.mark.parametrize("count", [1, 3, 7])
 def test_founding_record_is_replaceable_until_node_joins(data_dir, path, count):
     data_dir.load_or_create_identity(secrets.randbelow)
-    assert data_dir.read_founding() is None
-    data_dir.save_founding(build_founding(1, 98))
-    data_dir.save_founding(build_founding(count))
+    assert data_dir.read_founding_record() is None
+    data_dir.save_founding_record(build_founding(1, 98))
+    data_dir.save_founding_record(build_founding(count))
     data_dir.release()
     reopened_dir = acquire_dir(path)
-    assert reopened_dir.read_founding() == build_founding(count)
+    assert reopened_dir.read_founding_record() == build_founding(count)
     with pytest.raises(AssertionError):
         reopened_dir.join_cluster(98)
     reopened_dir.join_cluster(99)
     with pytest.raises(AssertionError):
-        reopened_dir.save_founding(build_founding(count))
-    assert reopened_dir.read_founding() == build_founding(count)
+        reopened_dir.save_founding_record(build_founding(count))
+    assert reopened_dir.read_founding_record() == build_founding(count)
     reopened_dir.release()
 
 
 def test_missing_founding_record_after_join_is_corruption(data_dir, path):
     """Without the record, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
     data_dir.load_or_create_identity(secrets.randbelow)
-    data_dir.save_founding(build_founding(3))
+    data_dir.save_founding_record(build_founding(3))
     data_dir.join_cluster(99)
     (path / "founding.json").unlink()
     with pytest.raises(
         Corrupt, match=r"founding\.json is missing, but this node bootstrapped its cluster with other nodes"
     ):
-        data_dir.read_founding()
+        data_dir.read_founding_record()
 
 
 def test_node_joined_without_founding_record_needs_none(data_dir):
     data_dir.load_or_create_identity(secrets.randbelow)
     data_dir.join_cluster(99)
-    assert data_dir.read_founding() is None
+    assert data_dir.read_founding_record() is None
 
 
-def test_mark_is_created_before_identity(path, monkeypatch):
+def test_durable_mark_is_created_before_identity_file(path, monkeypatch):
     """A missing file then indicates a loss, even if there is no log."""
     directory = acquire_dir(path)
     renamed_files = []
@@ -245,7 +245,7 @@ def test_boot_epoch_increases_across_restarts(path):
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "format.json"])
 @pytest.mark.parametrize("corruption", ["flip", "empty", "garbage", "missing", "not utf-8", "list"])
-def test_corrupt_file_is_named_and_not_recreated(path, name, corruption):
+def test_corrupt_metadata_file_is_named_in_error_and_not_recreated(path, name, corruption):
     directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
     directory.next_boot_epoch()
@@ -288,14 +288,14 @@ def test_file_with_content_of_another_file_is_corruption(path, name, other):
     """The checksum is valid, because it does not cover the file name."""
     directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
-    directory.save_founding(build_founding(3))
+    directory.save_founding_record(build_founding(3))
     directory.release()
     (path / name).write_bytes((path / other).read_bytes())
 
     def start():
         directory.acquire()
         directory.read_secret_key()
-        directory.read_founding()
+        directory.read_founding_record()
         directory.next_boot_epoch()
 
     with pytest.raises(Corrupt, match=name):
@@ -380,7 +380,7 @@ def test_file_is_synced_before_rename_and_directory_after(data_dir, path, monkey
     monkeypatch.setattr(os, "fsync", record_sync)
     monkeypatch.setattr(os, "fdatasync", record_sync)
     monkeypatch.setattr(Path, "replace", record_rename)
-    data_dir.save_founding(build_founding(3))
+    data_dir.save_founding_record(build_founding(3))
     data_dir.next_boot_epoch()
     files = ("founding.json.tmp", "boot_epoch.json.tmp")
     assert calls == [call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")]
@@ -439,7 +439,7 @@ def test_lock_is_acquired_on_full_disk(path, monkeypatch):
 # ---------------------------------------------------------------- the lock
 
 
-def test_second_holder_is_rejected_with_first_holder_details(data_dir, path):
+def test_locking_a_locked_directory_fails_with_lock_holder_details(data_dir, path):
     node_id = data_dir.load_or_create_identity(secrets.randbelow).node_id
     with pytest.raises(DataDirInUse) as raised:
         DataDir(path).acquire(wait_ms=60_000)
@@ -452,7 +452,7 @@ def test_second_holder_is_rejected_with_first_holder_details(data_dir, path):
     acquire_dir(path).release()
 
 
-def test_lock_with_unreadable_content_still_excludes(data_dir, path):
+def test_lock_file_with_unreadable_content_still_blocks_second_holder(data_dir, path):
     for text in (b"", b"{", b"[1]", b"\xff" * 9000):
         (path / "lock").write_bytes(text)
         with pytest.raises(DataDirInUse, match="process unknown"):
@@ -502,7 +502,7 @@ def orphaned(path):
         yield child
 
 
-def test_wait_for_orphaned_children_times_out(orphaned, path):
+def test_wait_for_lock_held_by_orphaned_children_times_out(orphaned, path):
     with pytest.raises(DataDirInUse, match="has exited while its child processes are still running"):
         DataDir(path).acquire(wait_ms=100)
 
@@ -524,7 +524,7 @@ def test_lock_is_acquired_after_orphans_exit(orphaned, path, monkeypatch):
     directory.release()
 
 
-def test_reused_pid_counts_as_exited_holder(orphaned, path):
+def test_lock_holder_with_reused_pid_counts_as_exited(orphaned, path):
     text = json.loads((path / "lock").read_text())
     (path / "lock").write_text(json.dumps({**text, "pid": os.getpid(), "started": 1.0}))
     with pytest.raises(DataDirInUse, match="has exited"):

@@ -63,7 +63,7 @@ def test_slot_layout_matches_golden_bytes():
     assert decode(slot) == (5, MARK)
 
 
-def test_every_corrupt_byte_is_detected():
+def test_every_corrupt_byte_of_mark_slot_is_detected():
     slot = encode(5, MARK)
     for offset in range(SLOT_BYTES):
         assert decode(slot[:offset] + bytes([slot[offset] ^ 4]) + slot[offset + 1 :]) is None
@@ -78,7 +78,7 @@ def test_newer_slot_format_raises_newer_format():
         decode(body + crc32(body).to_bytes(4, "big"))
 
 
-def test_slots_round_trip(store):
+def test_durable_mark_slots_round_trip(store):
     assert store.read_slots() is None
     first, second = slots(1, 0)
     store.create((first, second))
@@ -100,7 +100,7 @@ def test_intact_slot_with_higher_seq_wins():
     assert newest_slot((b"", bytes(SLOT_BYTES))) is None
 
 
-def test_write_costs_one_pwrite_and_one_fsync(tmp_path, monkeypatch):
+def test_mark_update_costs_one_pwrite_and_one_fsync(tmp_path, monkeypatch):
     """A put may have to wait for this cost, and a vote would be unsafe without the fsync."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
@@ -111,7 +111,7 @@ def test_write_costs_one_pwrite_and_one_fsync(tmp_path, monkeypatch):
     assert (tmp_path / "mark").stat().st_size == SLOT_OFFSETS[1] + SLOT_BYTES
 
 
-def test_create_is_atomic_and_durable(tmp_path, monkeypatch):
+def test_mark_file_creation_is_atomic_and_durable(tmp_path, monkeypatch):
     """A half-written mark after a crash would be mistaken for corruption."""
     calls = DiskCalls(monkeypatch)
     MarkFile(tmp_path / "mark").create(slots(1, 0))
@@ -170,7 +170,7 @@ def test_failed_write_may_persist_and_blocks_later_writes(when, expected_seq):
     mark.write(1, slots(10, 10)[0])
 
 
-def test_crash_keeps_prefix_and_tears_at_most_one_slot():
+def test_crash_keeps_earlier_mark_writes_and_tears_at_most_one_slot():
     mark = MemoryMark()
     mark.create(slots(1, 0))
     mark.directory.syncs_take_time = True

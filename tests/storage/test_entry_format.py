@@ -11,7 +11,7 @@ from payloads import chain_after
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.storage.entry_format import (
     CHAIN_BYTES,
-    MIN_BYTES,
+    MIN_ENCODED_BYTES,
     ZERO_CHAIN,
     chain_hash,
     decode,
@@ -45,7 +45,7 @@ CHAINS = st.binary(min_size=CHAIN_BYTES, max_size=CHAIN_BYTES)
 BOUNDED = settings(max_examples=300, derandomize=True, deadline=None, database=None)
 
 
-def test_encoding_matches_golden_bytes():
+def test_entry_encoding_matches_golden_bytes():
     data = encode(ENTRY, bytes(range(16)))
     assert data.hex() == GOLDEN
     assert chain_hash(data).hex() == GOLDEN_CHAIN
@@ -57,12 +57,12 @@ def test_encoding_matches_golden_bytes():
 def test_entry_round_trips(entry, chain):
     data = encode(entry, chain)
     assert decode(entry.index, data) == (entry, chain)
-    assert len(data) == MIN_BYTES + len(entry.payload)
+    assert len(data) == MIN_ENCODED_BYTES + len(entry.payload)
 
 
 @given(ENTRIES, CHAINS, st.data())
 @BOUNDED
-def test_any_flipped_bit_is_rejected(entry, chain, draw):
+def test_entry_with_any_flipped_bit_is_rejected(entry, chain, draw):
     data = bytearray(encode(entry, chain))
     bit = draw.draw(st.integers(0, len(data) * 8 - 1))
     data[bit // 8] ^= 1 << bit % 8
@@ -72,7 +72,7 @@ def test_any_flipped_bit_is_rejected(entry, chain, draw):
 
 @given(st.binary(max_size=300), st.integers(1, 2**63 - 1))
 @BOUNDED
-def test_garbage_is_rejected(garbage, index):
+def test_entry_decoder_rejects_garbage(garbage, index):
     for data in (garbage, b"\x01" + garbage):
         with pytest.raises((Corrupt, NewerFormat)):
             decode(index, data)
@@ -101,12 +101,12 @@ def test_unknown_entry_kind_raises_newer_format():
         decode(7, encode(ENTRY._replace(kind=9), ZERO_CHAIN))
 
 
-def test_checksum_error_names_index():
+def test_checksum_error_names_entry_index():
     with pytest.raises(Corrupt, match=r"log entry 7 does not match its checksum"):
         decode(7, encode(ENTRY, ZERO_CHAIN)[:-1] + b"\x00")
 
 
-def test_chain_depends_on_earlier_entries():
+def test_chain_hash_depends_on_earlier_entries():
     first = ENTRY._replace(index=1, origin=NO_ORIGIN)
     other = first._replace(wall_ms=first.wall_ms + 1)
     second = ENTRY._replace(index=2)

@@ -13,8 +13,8 @@ from danube_raft.storage import snapshot_file
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", 20)
-    monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
+    monkeypatch.setattr(snapshot_file, "MAX_FRAME_BYTES", 20)
+    monkeypatch.setattr(snapshot_file, "FSYNC_INTERVAL_BYTES", 60)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_out_of_order_chunk_returns_expected_offset(source, store):
     assert receiver.finish() == meta
 
 
-def test_transfer_resumes_from_another_peer(tmp_path, source, store):
+def test_snapshot_transfer_resumes_from_another_peer(tmp_path, source, store):
     """A snapshot of a given state is byte-identical on every node."""
     meta = add_snapshot(source, 5)
     other = open_store(tmp_path / "other")
@@ -66,7 +66,7 @@ def test_transfer_resumes_from_another_peer(tmp_path, source, store):
     assert stored_payloads(store.directory) == [payload(5)]
 
 
-def test_transfers_with_different_hashes_do_not_mix(source, store):
+def test_snapshot_transfers_with_different_hashes_do_not_mix(source, store):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta)
     receiver.receive(0, b"x" * 50)
@@ -83,7 +83,7 @@ def test_oversized_partial_file_is_discarded(source, store):
 
 
 @pytest.mark.parametrize("offset", range(0, 220, 7))
-def test_corrupt_transfer_is_rejected_and_deleted(source, store, offset):
+def test_corrupt_received_snapshot_is_rejected_and_deleted(source, store, offset):
     old = add_snapshot(store, 1)
     meta = add_snapshot(source, 5)
     data = bytearray(source.path(meta).read_bytes())
@@ -99,7 +99,7 @@ def test_corrupt_transfer_is_rejected_and_deleted(source, store, offset):
 
 
 @pytest.mark.parametrize("change", [{"index": 6}, {"term": 2}, {"chain": bytes(16)}, {"sha256": bytes(32)}])
-def test_snapshot_differing_from_announcement_is_rejected(source, store, change):
+def test_snapshot_differing_from_announced_metadata_is_rejected(source, store, change):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta._replace(**change))  # one field of its own type
     receiver.receive(0, source.path(meta).read_bytes())
@@ -123,7 +123,7 @@ def test_data_beyond_announced_size_is_rejected(source, store):
         {"term": -1},
     ],
 )  # fmt: skip
-def test_invalid_announcement_is_rejected(source, store, change):
+def test_invalid_announced_snapshot_metadata_is_rejected(source, store, change):
     meta = add_snapshot(source, 5)
     with pytest.raises(Corrupt):
         store.start_receiving(meta._replace(**change))  # as above
@@ -136,7 +136,7 @@ def test_finish_of_incomplete_snapshot_raises_assertion(source, store):
         receiver.finish()
 
 
-def test_abort_deletes_only_unfinished_transfer(source, store):
+def test_abort_deletes_received_snapshot_only_if_unfinished(source, store):
     meta = add_snapshot(source, 5)
     receiver = store.start_receiving(meta)
     receiver.receive(0, source.path(meta).read_bytes())

@@ -101,8 +101,8 @@ def test_new_log_is_empty_after_reopen(path):
 def test_info_logs_and_manifest_stay_bounded(path, monkeypatch):
     """A node that runs for months creates and deletes files all the time."""
     info_log_bytes, manifest_bytes = 44 << 10, 2 << 10
-    monkeypatch.setattr(log_options, "INFO_LOG_BYTES", info_log_bytes)
-    monkeypatch.setattr(log_options, "MANIFEST_BYTES", manifest_bytes)
+    monkeypatch.setattr(log_options, "MAX_INFO_LOG_BYTES", info_log_bytes)
+    monkeypatch.setattr(log_options, "MAX_MANIFEST_BYTES", manifest_bytes)
     monkeypatch.setattr(log_options, "WRITE_BUFFER_BYTES", 64 << 10)
     store = RocksLogStore(path)
     store.open()
@@ -111,7 +111,7 @@ def test_info_logs_and_manifest_stay_bounded(path, monkeypatch):
         store.purge(index, LOG_BASE)
     store.close()
     sizes = [file.stat().st_size for file in path.glob("LOG*")]
-    assert log_options.INFO_LOG_FILES - 1 <= len(sizes) <= log_options.INFO_LOG_FILES
+    assert log_options.MAX_INFO_LOG_FILES - 1 <= len(sizes) <= log_options.MAX_INFO_LOG_FILES
     assert max(sizes) < 2 * info_log_bytes
     assert sum(file.stat().st_size for file in path.glob("MANIFEST-*")) < 4 * manifest_bytes
     summary, _ = read_log(path)
@@ -130,7 +130,7 @@ def test_permission_error_does_not_blame_disk(path):
         assert "disk" not in message
 
 
-def test_summary_has_term_runs_configurations_and_last_stamp(store, path):
+def test_log_summary_has_terms_configurations_and_last_timestamp(store, path):
     stored_entries = (entry(1), entry(2, kind=KIND_CONFIGURATION, payload=b"conf"), entry(3, 4), entry(4, 4))
     store.write([Write(1, 0, stored_entries, HardState(4, 2))])
     store.close()
@@ -170,7 +170,7 @@ def test_read_respects_byte_limit_but_returns_one_entry(store):
     assert store.read(6, 9, UNLIMITED) == ()
 
 
-def test_purge_removes_entries_and_keeps_chain(store, path):
+def test_purge_removes_entries_and_keeps_hash_chain(store, path):
     store.write([Write(1, 0, entries(1, 9), HARD_STATE)])
     store.purge(9, LOG_BASE)
     store.purge(4, LOG_BASE)
@@ -198,7 +198,7 @@ def test_purge_preserves_configuration_and_cluster_time(store, path):
 
 
 @pytest.mark.parametrize("corruption", [b"", bytes(8), bytes(12), struct.pack(">I", 0)])
-def test_corrupt_log_base_is_rejected(store, path, corruption):
+def test_corrupt_purge_point_metadata_is_rejected(store, path, corruption):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     store.purge(4, LOG_BASE)
     store.close()
@@ -219,7 +219,7 @@ def test_format_1_log_is_upgraded(store, path):
 def test_open_reports_scan_progress(store, path, monkeypatch):
     store.write([Write(1, 0, entries(1, 9), HARD_STATE)])
     store.close()
-    monkeypatch.setattr(rocks_database, "SCAN_REPORT_BYTES", 4 * rocks_database.SCAN_ENTRY_COST_BYTES)
+    monkeypatch.setattr(rocks_database, "SCAN_PROGRESS_INTERVAL_BYTES", 4 * rocks_database.SCAN_ENTRY_COST_BYTES)
     reports = []
     reopened_store = RocksLogStore(path, reports.append)
     reopened_store.open()
@@ -227,7 +227,7 @@ def test_open_reports_scan_progress(store, path, monkeypatch):
     assert reports == ["checking the log: entry 4", "checking the log: entry 8"]
 
 
-def test_install_at_matching_entry_keeps_suffix(store, path):
+def test_snapshot_install_at_matching_entry_keeps_log_suffix(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     chain = ZERO_CHAIN
     for log_entry in entries(1, 3):
@@ -240,7 +240,7 @@ def test_install_at_matching_entry_keeps_suffix(store, path):
 
 
 @pytest.mark.parametrize("index", [3, 8])
-def test_install_at_conflict_or_past_end_resets_log(store, path, index):
+def test_snapshot_install_at_conflicting_or_missing_entry_resets_log(store, path, index):
     store.write([Write(1, 0, entries(1, 5), HardState(2, 0))])
     store.install_snapshot(index, 2, bytes(range(16)), LOG_BASE)
     store.write([Write(3, 0, entries(index + 1, index + 2, 2), None)])
@@ -250,7 +250,7 @@ def test_install_at_conflict_or_past_end_resets_log(store, path, index):
     assert entries_read == entries(index + 1, index + 2, 2)
 
 
-def test_install_discards_conflicting_suffix_durably(store, path):
+def test_snapshot_install_discards_conflicting_suffix_durably(store, path):
     """Entries after the snapshot's index, from a different history, would reappear at the next start."""
     store.write([Write(1, 0, entries(1, 9), HardState(2, 0))])
     store.install_snapshot(3, 2, bytes(range(16)), LOG_BASE)
@@ -259,7 +259,7 @@ def test_install_discards_conflicting_suffix_durably(store, path):
     assert (summary.last, entries_read) == (LogPosition(3, 2, bytes(range(16))), ())
 
 
-def test_install_with_different_chain_raises_history_conflict(store):
+def test_snapshot_with_different_chain_hash_raises_history_conflict(store):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     with pytest.raises(HistoryConflict, match="entry 3 of this node belongs to another history"):
         store.install_snapshot(3, 1, bytes(range(16)), LOG_BASE)
@@ -321,7 +321,7 @@ def test_repair_deletes_corrupt_suffix_as_one_range(store, path, monkeypatch):
     assert read_log(path)[1] == entries(1, 5, 3)
 
 
-def test_repair_sets_unreadable_log_aside(store, path):
+def test_repair_moves_unreadable_log_to_set_aside_directory(store, path):
     store.write([Write(1, 0, entries(1, 9, 3), HardState(3, 2))])
     store.close()
     (path / "CURRENT").unlink()
@@ -374,7 +374,7 @@ def test_newer_database_format_is_rejected(store, path):
         read_log(path)
 
 
-def test_missing_current_file_is_corruption(store, path):
+def test_missing_rocksdb_current_file_is_corruption(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     store.close()
     (path / "CURRENT").unlink()
@@ -543,7 +543,7 @@ def test_second_open_is_rejected_until_close(store, path):
     assert read_log(path)[1] == entries(1, 3)
 
 
-def test_failed_open_releases_lock_while_error_is_alive(store, path):
+def test_failed_open_releases_lock_while_exception_is_still_referenced(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     store.close()
     intact_entry = encode(entries(3, 3)[0], chain_after(entries(2, 2)[0], chain_after(entries(1, 1)[0], ZERO_CHAIN)))

@@ -11,7 +11,7 @@ import pytest
 from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed, RaftStateLost
 from danube_raft.storage.durable_mark import DurableMark, initial_slots
-from danube_raft.storage.mark_keeper import MARK_MISSING, MARK_UNREADABLE, MarkKeeper
+from danube_raft.storage.mark_keeper import MARK_MISSING_MESSAGE, MARK_UNREADABLE_MESSAGE, MarkKeeper
 from danube_raft.storage.recovery import LogBase, LogPosition, is_hard_state_older
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
 from danube_raft.wire.local import Write
@@ -102,7 +102,7 @@ def test_new_log_has_mark_with_node_identity():
     assert node.reopen().last == LogPosition()
 
 
-def test_mark_advances_only_after_interval():
+def test_durable_mark_advances_only_after_save_interval():
     """A stream of puts costs only one extra fsync per `INTERVAL_MS`."""
     node = LogWithMark()
     node.write(entry(1), hard_state=HardState(1, 5))
@@ -118,7 +118,7 @@ def test_mark_advances_only_after_interval():
     assert node.keeper.tick_at == NEVER
 
 
-def test_write_after_idle_period_is_marked_immediately(node):
+def test_write_after_idle_period_updates_durable_mark_immediately(node):
     node.keeper.tick(5_000)
     node.write(entry(4))
     tick_at = node.keeper.tick_at
@@ -126,13 +126,13 @@ def test_write_after_idle_period_is_marked_immediately(node):
 
 
 @pytest.mark.parametrize("hard_state", [HardState(2, 0), HardState(2, 7)])
-def test_term_or_vote_is_marked_synchronously(node, hard_state):
+def test_term_or_vote_is_saved_in_durable_mark_synchronously(node, hard_state):
     node.write(hard_state=hard_state)
     assert node.mark.hard_state == hard_state
     assert node.mark.position == node.log.last
 
 
-def test_mark_records_last_hard_state_of_group(node):
+def test_durable_mark_records_last_hard_state_of_write_batch(node):
     group = [
         Write(1, 0, (), HardState(2, 0)),
         Write(2, 0, (), HardState(2, 7)),
@@ -161,7 +161,7 @@ def test_mark_advances_before_purge():
 
 
 @pytest.mark.parametrize("index", [2, 3, 9])
-def test_interrupted_install_leaves_consistent_mark(node, index):
+def test_interrupted_snapshot_install_leaves_consistent_durable_mark(node, index):
     """The snapshot's chain differs from the log's, so the whole log is dropped. The log ends at entry 3."""
     node.keeper.before_install()
     node.reopen()
@@ -209,7 +209,7 @@ class PowerFailure:
             raise InterruptedError
 
 
-def test_crash_at_any_write_never_forces_new_id():
+def test_crash_at_any_write_never_forces_new_node_id():
     """Crash at each write to the log and the mark in turn, tearing any mark slot that is being written."""
     for failing_write in range(1, 100):
         node = LogWithMark()
@@ -252,7 +252,7 @@ def test_different_term_at_marked_index_is_detected(node):
     assert re.search("it has term 1 and chain .*, expected term 2 and chain", node.detected_loss())
 
 
-def test_different_chain_at_marked_index_is_detected(node):
+def test_different_chain_hash_at_durable_mark_index_is_detected(node):
     other = MemoryLog()
     other.open()
     other.write([Write(1, 0, (entry(1, payload=b"w"), entry(2), entry(3)), HardState(1, 5))])
@@ -282,7 +282,7 @@ def test_lost_vote_is_detected(node):
     assert node.detected_loss() == "the log has term 1 and vote 5, but previously had term 4 and vote 2"
 
 
-def test_corrupt_entry_is_reported_as_loss(node):
+def test_corrupt_entry_is_reported_as_data_loss(node):
     node.log.database.corrupt_entry((2).to_bytes(8, "big"), b"\x01garbage")
     assert "log entry 2 is truncated" in node.detected_loss()
 
@@ -292,16 +292,16 @@ def test_missing_or_corrupt_mark_is_reported_as_loss(node):
     node.reopen()
     for slot_index in (0, 1):
         node.mark_file.corrupt_slot(slot_index)
-    assert node.detected_loss() == MARK_UNREADABLE
+    assert node.detected_loss() == MARK_UNREADABLE_MESSAGE
     node.mark_file.delete_file()
-    assert node.detected_loss() == MARK_MISSING
+    assert node.detected_loss() == MARK_MISSING_MESSAGE
 
 
 def test_missing_mark_of_empty_log_is_reported_as_loss():
     """The mark is older than the log: both may have been lost."""
     node = LogWithMark()
     node.mark_file.delete_file()
-    assert node.detected_loss() == MARK_MISSING
+    assert node.detected_loss() == MARK_MISSING_MESSAGE
 
 
 def test_mark_of_another_node_is_rejected(node):
@@ -310,7 +310,7 @@ def test_mark_of_another_node_is_rejected(node):
         node.open(NEW_NODE)
 
 
-def test_loss_of_unmarked_entry_is_not_detected(node):
+def test_loss_of_entry_after_durable_mark_is_not_detected(node):
     """This is the loss that docs/guarantees.md describes as undetectable."""
     node.write(entry(4))
     node.lose_writes(1)
@@ -327,7 +327,7 @@ def test_unreadable_mark_raises_disk_failed(node):
 # ---------------------------------------------------------------- under a new id
 
 
-def test_new_id_keeps_intact_log_prefix(node):
+def test_node_id_change_keeps_intact_log_prefix(node):
     """All entries from the first corrupt entry on are dropped, and later writes are kept."""
     node.log.database.corrupt_entry((3).to_bytes(8, "big"), b"\x01garbage")
     summary = node.open_with_new_id()
@@ -339,7 +339,7 @@ def test_new_id_keeps_intact_log_prefix(node):
 
 
 @pytest.mark.parametrize(("hard_state", "lost_writes", "expected"), [((4, 2), 1, (4, 2)), ((1, 5), 0, (1, 5))])
-def test_new_id_keeps_newest_known_vote(node, hard_state, lost_writes, expected):
+def test_node_id_change_keeps_newest_known_vote(node, hard_state, lost_writes, expected):
     """Either the log or the mark may have the newer hard state."""
     node.write(hard_state=HardState(*hard_state))
     node.lose_writes(lost_writes)
@@ -348,14 +348,14 @@ def test_new_id_keeps_newest_known_vote(node, hard_state, lost_writes, expected)
     assert node.open(NEW_NODE, NODE).hard_state == expected
 
 
-def test_new_id_keeps_the_commit_index_of_an_intact_log(node):
+def test_node_id_change_keeps_commit_index_of_intact_log(node):
     node.keeper.record_commit(2)
     node.advance_mark()
     node.open_with_new_id()
     assert (node.keeper.commit_index, node.mark.commit_index) == (2, 2)
 
 
-def test_new_id_drops_commit_index_if_entries_were_replaced(node):
+def test_node_id_change_drops_commit_index_if_entries_were_replaced(node):
     """The log comes back with entry 3 of term 1, but the committed entry 3 has term 2."""
     node.write(entry(3, 2), truncate_from=3, hard_state=HardState(2, 0))
     node.keeper.record_commit(3)
@@ -366,7 +366,7 @@ def test_new_id_drops_commit_index_if_entries_were_replaced(node):
     assert node.keeper.commit_index == 0
 
 
-def test_new_id_takes_term_from_last_entry(node):
+def test_node_id_change_takes_term_from_last_entry(node):
     """This holds even if both the log and the mark have lost the hard state."""
     node.write(entry(4, 3), hard_state=HardState(3, 5))
     node.mark_file.create(initial_slots(DurableMark(node_id=NODE, cluster_id=CLUSTER)))
@@ -374,7 +374,7 @@ def test_new_id_takes_term_from_last_entry(node):
     assert node.open_with_new_id().hard_state == HardState(3, 0)
 
 
-def test_crash_before_new_mark_repeats_repair(node):
+def test_log_repair_is_repeated_after_crash_before_mark_is_recreated(node):
     node.lose_writes(1)
     node.mark_file.fail_next_write(BEFORE)
     with pytest.raises(DiskFailed):
@@ -385,7 +385,7 @@ def test_crash_before_new_mark_repeats_repair(node):
 
 
 @pytest.mark.parametrize("slot_index", [0, 1])
-def test_loss_under_new_id_is_detected(node, slot_index):
+def test_data_loss_after_node_id_change_is_detected(node, slot_index):
     """Once the mark has the new ID, nothing is repaired silently, whichever slot is corrupt."""
     node.open_with_new_id()
     node.mark_file.corrupt_slot(slot_index)

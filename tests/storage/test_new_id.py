@@ -48,7 +48,7 @@ def open_log(data_dir):
         log.close()
 
 
-def test_new_id_lists_previous_ids_and_keeps_log(data_dir):
+def test_node_id_change_records_previous_ids_and_keeps_log(data_dir):
     first = assign_new_id(data_dir)
     assert first == SavedIdentity(first.node_id, CLUSTER, (NODE,), (NOW_MS,), first.key)
     assert data_dir.read_identity() == first
@@ -63,25 +63,25 @@ def test_new_id_lists_previous_ids_and_keeps_log(data_dir):
     assert data_dir.next_boot_epoch() == 2
 
 
-def test_new_id_saves_members_but_is_not_the_initialiser(data_dir):
+def test_node_id_change_saves_members_but_does_not_allow_bootstrapping(data_dir):
     """The log may be lost, and only the initialiser may create a new log."""
-    assert data_dir.read_founding() is None
+    assert data_dir.read_founding_record() is None
     assign_new_id(data_dir)
-    founding = data_dir.read_founding()
+    founding = data_dir.read_founding_record()
     assert (founding.cluster_id, founding.initialiser) == (CLUSTER, NODE)
     assert unpack_configuration(founding.configuration) == MEMBERS
     (data_dir.path / "founding.json").unlink()
     with pytest.raises(Corrupt, match="is missing"):
-        data_dir.read_founding()
+        data_dir.read_founding_record()
 
 
-def test_new_id_preserves_learner_flag(data_dir):
+def test_node_id_change_preserves_learner_flag(data_dir):
     assign_new_id(data_dir)
-    founding = data_dir.read_founding()
+    founding = data_dir.read_founding_record()
     assert not founding.learner
-    data_dir._write_founding(founding._replace(learner=True))
+    data_dir._write_founding_record(founding._replace(learner=True))
     assign_new_id(data_dir)
-    founding = data_dir.read_founding()
+    founding = data_dir.read_founding_record()
     assert founding.learner
 
 
@@ -163,7 +163,7 @@ def test_crash_during_id_change_never_reactivates_old_id(data_dir, monkeypatch, 
             with pytest.raises(SimulatedCrashError):
                 assign_new_id(data_dir, NOW_MS + allowed_renames * ID_CHANGE_WINDOW_MS)
         with suppress(Corrupt):
-            founding, identity = data_dir.read_founding(), data_dir.read_identity()
+            founding, identity = data_dir.read_founding_record(), data_dir.read_identity()
             assert not (founding and identity and founding.initialiser == identity.node_id), (
                 "a joined node would bootstrap an empty log"
             )
@@ -174,7 +174,7 @@ def test_crash_during_id_change_never_reactivates_old_id(data_dir, monkeypatch, 
     assert open_log(data_dir).last.index == 40
 
 
-def test_interrupted_set_aside_is_resumed(data_dir, monkeypatch):
+def test_interrupted_move_to_set_aside_directory_is_resumed(data_dir, monkeypatch):
     """The directory is not mistaken for a new one until all files are moved."""
     (data_dir.path / "identity.json").write_text("damaged")
     names = {"snapshots", "mark", "node.key", "identity.json", "boot_epoch.json", "log"}

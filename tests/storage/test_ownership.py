@@ -89,7 +89,7 @@ def test_snapshot_permission_error_names_owner(path):
     assert cause in raised.value.message
 
 
-def test_wrong_mode_error_does_not_blame_owner(path):
+def test_error_for_wrong_file_mode_does_not_blame_file_owner(path):
     (path / "lock").chmod(0)
     assert "is owned by" not in startup_error(path)
 
@@ -97,7 +97,7 @@ def test_wrong_mode_error_does_not_blame_owner(path):
 def test_recovery_as_root_gives_files_to_directory_owner(path):
     (path / "lock").unlink()
     directory = RecoveredDir(path)
-    directory.acquire_for_recovery(empty=False)
+    directory.acquire_for_recovery(expect_empty=False)
     try:
         state = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
         create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
@@ -135,5 +135,5 @@ def test_recovery_rejects_symlink_and_keeps_its_target(public_dir, path, name, t
     (path / name).unlink(missing_ok=True)
     (path / name).symlink_to(outside_path / target)
     with pytest.raises(ConfigInvalid, match=f"{name} is a symbolic link"):
-        RecoveredDir(path).acquire_for_recovery(empty=False)
+        RecoveredDir(path).acquire_for_recovery(expect_empty=False)
     assert (outside_path / "file").read_text() == "content"

@@ -84,7 +84,7 @@ def open_in_subprocess(log):
 
 
 @pytest.mark.parametrize("find_file", [wal, manifest])
-def test_recycled_type_in_complete_record_is_corruption(log, find_file):
+def test_complete_wal_record_of_recyclable_type_is_corruption(log, find_file):
     assert callable(find_file)
     file = find_file(log)
     data = bytearray(file.read_bytes())
@@ -98,7 +98,7 @@ def test_recycled_type_in_complete_record_is_corruption(log, find_file):
 
 @pytest.mark.parametrize("find_file", [wal, manifest])
 @pytest.mark.parametrize("type_", RECYCLED_TYPES)
-def test_recycled_type_in_trailing_garbage_is_torn_tail(log, find_file, type_):
+def test_recyclable_record_type_in_trailing_wal_garbage_is_torn_tail(log, find_file, type_):
     """As with garbage of any other type, a power failure can leave such a tail."""
     assert callable(find_file)
     file = find_file(log)
@@ -109,7 +109,7 @@ def test_recycled_type_in_trailing_garbage_is_torn_tail(log, find_file, type_):
     assert open_in_subprocess(log) == [str(LAST_INDEX)] * 2
 
 
-def test_flipped_length_never_causes_truncation(tmp_path):
+def test_bit_flip_in_wal_record_length_never_causes_truncation(tmp_path):
     """The scan then continues inside payloads, which may look like the start of any record."""
     log = log_after_kill(tmp_path, [bytes((5 + index % 4,)) * 300 for index in range(60)])
     file = wal(log)

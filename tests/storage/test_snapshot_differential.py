@@ -27,7 +27,7 @@ FRAME = 20
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", FRAME)
+    monkeypatch.setattr(snapshot_file, "MAX_FRAME_BYTES", FRAME)
 
 
 def outcome(action):
@@ -174,7 +174,7 @@ def write_snapshot(memory_dir, index=5):
 
 
 @pytest.mark.parametrize(("operation", "when"), [(WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER), (READ, BEFORE)])
-def test_injected_failure_happens_once(memory_dir, operation, when):
+def test_injected_disk_failure_happens_only_once(memory_dir, operation, when):
     """A failed commit leaves either the whole file or nothing, and callers must handle both."""
     meta = write_snapshot(memory_dir)
     memory_dir.fail_next(operation, when)
@@ -189,7 +189,7 @@ def test_injected_failure_happens_once(memory_dir, operation, when):
     assert store.list_snapshots().candidates[0].index == 7
 
 
-def test_injected_failure_waits_for_given_call_count(memory_dir):
+def test_injected_disk_failure_waits_for_given_call_count(memory_dir):
     memory_dir.fail_next(READ, successes_before_failure=2)
     write_snapshot(memory_dir)
     assert memory_dir.armed_operations == {READ}
@@ -209,7 +209,7 @@ def test_one_injected_failure_can_be_canceled(memory_dir):
     assert memory_dir.armed_operations == {COMMIT}
 
 
-def test_heal_cancels_injected_failures(memory_dir):
+def test_healing_simulated_disk_cancels_injected_failures(memory_dir):
     memory_dir.fail_next(COMMIT)
     memory_dir.heal()
     assert write_snapshot(memory_dir).index == 5
@@ -245,7 +245,7 @@ def test_crash_can_truncate_file_renamed_before_fsync(memory_dir, monkeypatch):
     assert outcomes == {True, False}
 
 
-def test_truncated_transfer_resumes_and_is_verified(memory_dir):
+def test_truncated_snapshot_transfer_resumes_and_is_verified(memory_dir):
     """Otherwise a partial file could be mistaken for a complete one."""
     meta = write_snapshot(memory_dir)
     content = bytes(memory_dir.files[meta.name])

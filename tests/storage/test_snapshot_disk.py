@@ -14,8 +14,8 @@ from danube_raft.storage.snapshot_file import SnapshotWriter, read, verify
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", FRAME_BYTES)
-    monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
+    monkeypatch.setattr(snapshot_file, "MAX_FRAME_BYTES", FRAME_BYTES)
+    monkeypatch.setattr(snapshot_file, "FSYNC_INTERVAL_BYTES", 60)
 
 
 def test_snapshot_is_synced_before_rename_and_directory_after(tmp_path, monkeypatch):
@@ -88,7 +88,7 @@ def test_abort_deletes_only_uncommitted_snapshot(tmp_path):
     assert verify(writer.path) == meta
 
 
-def test_missing_file_raises_disk_failed_not_corrupt(tmp_path):
+def test_missing_snapshot_file_raises_disk_failed_not_corrupt(tmp_path):
     with pytest.raises(DiskFailed, match="No such file"):
         verify(tmp_path / META.name)
     with pytest.raises(DiskFailed):

@@ -16,7 +16,7 @@ from danube_raft.storage import snapshot_file
 from danube_raft.storage.snapshot_file import (
     FOOTER_BYTES,
     HEADER_BYTES,
-    MIN_BYTES,
+    MIN_FILE_BYTES,
     ChunkReader,
     SnapshotMeta,
     SnapshotWriter,
@@ -28,8 +28,8 @@ from danube_raft.storage.snapshot_file import (
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", FRAME_BYTES)
-    monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
+    monkeypatch.setattr(snapshot_file, "MAX_FRAME_BYTES", FRAME_BYTES)
+    monkeypatch.setattr(snapshot_file, "FSYNC_INTERVAL_BYTES", 60)
 
 
 def assert_rejected(path, data):
@@ -92,7 +92,7 @@ def test_file_does_not_depend_on_write_chunking(tmp_path):
     assert writer.path.read_bytes() == first
 
 
-def test_file_names_sort_by_age(tmp_path):
+def test_snapshot_file_names_sort_by_age(tmp_path):
     positions = [(9, 1), (10, 1), (3, 2), (10**12, 2), (1, 10**9)]
     names = [SnapshotMeta(index, term, 1).name for index, term in positions]
     assert names == sorted(names)
@@ -118,7 +118,7 @@ def test_chunk_reader_returns_whole_file(tmp_path):
 # ---------------------------------------------------------------- corruption
 
 
-def test_every_flipped_bit_is_detected(tmp_path):
+def test_every_flipped_bit_in_snapshot_is_detected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     for offset in range(len(data)):
@@ -197,7 +197,7 @@ def with_footer(body, size, frames):
     """`body` with a footer that has valid checksums, whatever its numbers are."""
     footer_fields = snapshot_file._FOOTER.pack(size, frames)
     crc = snapshot_file._frame_crc(footer_fields, frames, 0, crc32(body[:HEADER_BYTES]))
-    body += snapshot_file._FRAME.pack(0, crc) + footer_fields
+    body += snapshot_file._FRAME_HEADER.pack(0, crc) + footer_fields
     return body + hashlib.sha256(body).digest()
 
 
@@ -218,7 +218,7 @@ def test_frame_overlapping_footer_is_reported_as_truncation(tmp_path):
     size = HEADER_BYTES + 11 + FOOTER_BYTES
     footer_prefix = with_footer(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
     crc = snapshot_file._frame_crc(b"abc" + footer_prefix, 0, 11, crc32(header))
-    path.write_bytes(with_footer(header + snapshot_file._FRAME.pack(11, crc) + b"abc", size, 1))
+    path.write_bytes(with_footer(header + snapshot_file._FRAME_HEADER.pack(11, crc) + b"abc", size, 1))
     assert read_meta(path).size == size
     with pytest.raises(Corrupt, match="truncated"):
         verify(path)
@@ -246,7 +246,7 @@ def test_snapshot_of_another_cluster_is_rejected(tmp_path):
             attempt()
 
 
-def test_newer_format_raises_newer_format(tmp_path):
+def test_snapshot_from_newer_version_raises_newer_format(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = bytearray(path.read_bytes())
     data[8] = 2
@@ -259,7 +259,7 @@ def test_newer_format_raises_newer_format(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_corruption_is_rejected(tmp_path, seed):
+def test_randomly_corrupted_snapshot_is_rejected(tmp_path, seed):
     rng = random.Random(seed)
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
@@ -277,5 +277,5 @@ def test_random_corruption_is_rejected(tmp_path, seed):
 
 def test_empty_payload_gives_minimum_file_size(tmp_path):
     path = write_snapshot_file(tmp_path, b"")
-    assert path.stat().st_size == MIN_BYTES
+    assert path.stat().st_size == MIN_FILE_BYTES
     assert list(read(path)) == []

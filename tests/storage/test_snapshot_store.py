@@ -26,8 +26,8 @@ class Crash(Exception):
 
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
-    monkeypatch.setattr(snapshot_file, "FRAME_BYTES", 20)
-    monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
+    monkeypatch.setattr(snapshot_file, "MAX_FRAME_BYTES", 20)
+    monkeypatch.setattr(snapshot_file, "FSYNC_INTERVAL_BYTES", 60)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_delete_before_removes_only_older_snapshots(store):
     assert file_names(store) == [metas[3].name, metas[4].name]
 
 
-def test_corrupt_frame_is_listed_but_fails_verification(store):
+def test_snapshot_with_corrupt_frame_is_listed_but_fails_verification(store):
     meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     flip_bit(store.path(other), 63)
     assert store.list_snapshots().candidates == [other, meta]
@@ -75,7 +75,7 @@ def test_corrupt_frame_is_listed_but_fails_verification(store):
         snapshot_file.verify(store.path(other))
 
 
-def test_find_returns_snapshot_or_raises_its_error(store):
+def test_find_returns_snapshot_or_raises_if_it_is_unusable(store):
     meta, other = add_snapshot(store, 1), add_snapshot(store, 2)
     assert store.find(1, meta.term) == meta
     assert store.find(1, meta.term + 1) is None
@@ -172,7 +172,7 @@ def crash_at_every_call(tmp_path, monkeypatch, prepare, action):
     return outcomes
 
 
-def test_crash_while_writing_leaves_old_or_new_set(tmp_path, monkeypatch):
+def test_crash_while_writing_leaves_old_or_new_set_of_snapshots(tmp_path, monkeypatch):
     def prepare(store):
         add_snapshot(store, 1)
         add_snapshot(store, 2)
@@ -197,7 +197,7 @@ def test_crash_while_deleting_keeps_newest_snapshots(tmp_path, monkeypatch):
     assert all(content == payloads[:2] for _, content in outcomes[3:])
 
 
-def test_crash_while_receiving_leaves_old_or_new_set(tmp_path, monkeypatch):
+def test_crash_while_receiving_leaves_old_or_new_set_of_snapshots(tmp_path, monkeypatch):
     source = open_store(tmp_path / "source")
     meta = add_snapshot(source, 3)
 

@@ -90,7 +90,7 @@ def test_term_starts_are_unknown_after_purge_by_older_release(monkeypatch):
     assert list(log.term_starts) == [TermStart(5, 3), positions(terms)[6]]
 
 
-def test_term_starts_are_unknown_after_older_leader_snapshot():
+def test_term_starts_are_unknown_after_snapshot_from_older_release():
     log = build_log([1, 2])
     log.install_snapshot(9, 2, b"c" * 16, LogBase())
     assert list(log.term_starts) == [TermStart(9, 2)]

@@ -13,7 +13,7 @@ from danube_raft.kv.results import error_message
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import client, codec
 from danube_raft.wire.byte_key import to_key
-from danube_raft.wire.commands import pack_batch, to_command, to_keyed_command
+from danube_raft.wire.commands import pack_batch, to_authenticated_command, to_command
 from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 
 NODE = 7
@@ -133,7 +133,7 @@ class Driver:
 
     def result_for(self, key, op, *args, **header):
         """Like `result`, but sent with this access key."""
-        results = self.apply([to_keyed_command(request(op, *args, **header), key)])
+        results = self.apply([to_authenticated_command(request(op, *args, **header), key)])
         return results[0]
 
     def execute(self, op, *args, **header):

@@ -26,10 +26,10 @@ from danube_raft.wire.entry import (
 )
 
 try:
-    from danube_raft.wire.commands import to_command, to_keyed_command
+    from danube_raft.wire.commands import to_authenticated_command, to_command
 except ImportError:  # release 0.3.0
     from danube_raft.wire.commands import command_of as to_command
-    from danube_raft.wire.commands import command_of_key as to_keyed_command
+    from danube_raft.wire.commands import command_of_key as to_authenticated_command
 
 USERS = ("ann", "bob")
 ENTRIES = 3_000
@@ -77,7 +77,7 @@ def _command(rng, level, serial, lease):
     request = client.check(codec.unpack(client.pack_request(op, 1, *arguments, client_id=1, serial=serial)))
     user = rng.choice(USERS)
     key = key_of_user(user) if level >= 2 and rng.random() < 0.5 else user.ljust(40, "x")
-    return to_command(request) if is_admin else to_keyed_command(request, key)
+    return to_command(request) if is_admin else to_authenticated_command(request, key)
 
 
 def hash_log(level):

@@ -75,9 +75,9 @@ class DiskNode(ClusterNode):
         identity = self._data_dir.read_identity()
         self.node_id, self.replaces = identity.node_id, identity.replaces
         if not identity.cluster_id:
-            self._data_dir.save_founding(FOUNDING)
+            self._data_dir.save_founding_record(FOUNDING)
             self._data_dir.join_cluster(CLUSTER_ID)
-        self.founding = self._data_dir.read_founding()
+        self.founding = self._data_dir.read_founding_record()
         return self._data_dir.next_boot_epoch()
 
     def _open_disks(self):

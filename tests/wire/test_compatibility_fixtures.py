@@ -133,7 +133,7 @@ def test_status_maps_keep_fields_of_earlier_releases(recording, danube_store):
         )
 
 
-def test_packed_messages_match_current_fixture():
+def test_message_encodings_match_current_compatibility_fixture():
     """Other versions would misread a changed message. After an intended change, run `scripts/record NEXT_RELEASE`."""
     recorded_frames = {key: frame for key, frame in read_frames(CURRENT_FIXTURE).items() if key[0] != "reply"}
     current_frames = pack_samples()

@@ -27,13 +27,13 @@ def iter_subclasses(base):
         yield from iter_subclasses(subclass)
 
 
-def test_every_declared_class_is_an_operation_or_step():
+def test_every_declared_class_is_registered_as_operation_or_txn_step():
     declared = {vars(cls).get("declaration") for cls in iter_subclasses(Operation)} - {None}
     unlisted_classes = declared - {*OPERATIONS.values(), *STEPS.values()}
     assert [declaration.name for declaration in unlisted_classes] == [], "name the class …Op, or add the step to STEPS"
 
 
-def test_every_write_and_step_has_a_handler():
+def test_every_write_operation_and_txn_step_has_a_handler():
     writes = {name for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
     assert writes == Machine._handlers.keys(), "add a handler to kv/machine.py"
     assert {*STEPS, TXN} == TxnDraft._handlers.keys(), "add a handler to kv/transaction.py"
@@ -48,13 +48,13 @@ def test_every_client_operation_is_routed_to_a_service():
     node.close()
 
 
-def test_every_operation_has_a_sample_and_describes_its_result():
+def test_every_operation_has_sample_request_and_documents_its_result():
     assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
     undescribed_names = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
     assert undescribed_names == [], 'end the docstring with "Result: …"'
 
 
-def test_added_arguments_are_omitted_after_decoding():
+def test_decoded_defaults_of_newer_arguments_are_omitted_for_older_nodes():
     """Older nodes reject these arguments, and `omit_defaults` compares them with their defaults by identity."""
     for declaration in (*OPERATIONS.values(), *STEPS.values()):
         original_count = declaration.max_arguments - declaration.added_arguments
@@ -63,7 +63,7 @@ def test_added_arguments_are_omitted_after_decoding():
 
 
 @pytest.mark.parametrize("name", CLIENT_WRITES)
-def test_state_changed_by_sample_write_survives_snapshot(name):
+def test_state_changed_by_each_write_operation_survives_snapshot(name):
     """Covers the plain attributes of `Machine`, so a new replicated setting needs no test of its own for this."""
     driver = Driver()
     driver.result(name, *REQUESTS[name][0])
@@ -101,14 +101,14 @@ def test_to_wire_omits_defaults_of_newer_arguments():
     assert type(PutOp("/a", b"v").to_wire()) is tuple
 
 
-def test_short_step_is_parsed_with_defaults():
+def test_txn_step_with_omitted_arguments_is_parsed_with_defaults():
     assert DeleteOp("/a").to_step(0) == ("delete", "/a")
     assert parse_step(("put", "/a", b"v")) == PutStep("/a", b"v", False, 0, keep_value=False, keep_lease=False)
     assert parse_step(("txn", (), ())).else_ == ()
     assert [argument.name for argument in TxnOp.declaration.arguments] == ["compare", "then", "else"]
 
 
-def test_read_result_accepts_older_and_newer_nodes():
+def test_result_parser_accepts_results_of_older_and_newer_nodes():
     assert RangeOp.read_result(((), None, 7, 0)).total is None
     assert PutOp.read_result((7, 1, None, "a later field")) == (7, 1, None)
 

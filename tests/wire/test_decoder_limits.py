@@ -8,7 +8,7 @@ from danube_raft.config import Config
 from danube_raft.node.kv_server.requests import MAX_ARRAY_ITEMS, BodySplitter
 from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import FRAME_BYTES, MAX_PREFIXES
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_WATCH_PREFIXES
 
 NESTED_ARRAY_HEADERS = b"\xdd\x00\x1f\xff\xff" * 128
 """The headers of 128 arrays, each in the one before it, that claim two million items each."""
@@ -39,7 +39,7 @@ def test_body_of_empty_maps_allocates_little_memory():
 
 
 def test_request_array_is_accepted_up_to_item_limit():
-    assert MAX_PREFIXES <= MAX_ARRAY_ITEMS
+    assert MAX_WATCH_PREFIXES <= MAX_ARRAY_ITEMS
     body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * MAX_ARRAY_ITEMS))
     assert BodySplitter(Config()).split(body)[1] == ""
     body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * (MAX_ARRAY_ITEMS + 1)))
@@ -56,7 +56,7 @@ def test_peer_decoder_accepts_many_entries_but_rejects_maps():
     header = peer.Header(1, 2, 3, 4, 5)
     entries = tuple(Entry(index, 1, 0, 0, 0, (0, 0, 0), b"") for index in range(1, 50_001))
     frame = peer.pack(header, peer.AppendEntries(0, 0, 0, 0, entries))
-    assert len(frame) < FRAME_BYTES
+    assert len(frame) < GUARANTEED_FRAME_BYTES
     assert peer.unpack(frame)[1].entries == entries
     with pytest.raises(codec.Malformed):
         peer.unpack(codec.pack((1, 6, *header, 1, 2, 3, False, {})))

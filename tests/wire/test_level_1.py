@@ -19,7 +19,7 @@ from danube_raft.wire import level_1
         ("txn", (), (), (("range", "/a", None, False, "/a"),)),
     ],
 )  # fmt: skip
-def test_level_1_rejects_level_2_features(command):
+def test_feature_level_1_rejects_level_2_features(command):
     with pytest.raises(ProtocolVersion, match="needs feature level 2"):
         level_1.check(request(*command))
 
@@ -33,7 +33,7 @@ def test_level_1_rejects_level_2_features(command):
         ("txn", (), (), (("delete_prefix", "/users/"),)),
     ],
 )  # fmt: skip
-def test_level_1_rejects_writes_to_reserved_prefixes(command):
+def test_feature_level_1_rejects_writes_to_reserved_prefixes(command):
     with pytest.raises(ProtocolVersion, match=r"reserved for counters|reserved for users"):
         level_1.check(request(*command))
 
@@ -46,7 +46,7 @@ def test_level_1_rejects_writes_to_reserved_prefixes(command):
         (("delete_prefix", "/a/"), ("delete_prefix", "/a/b")),
     ],
 )
-def test_level_1_rejects_overlapping_deletes_in_txn(steps):
+def test_feature_level_1_rejects_overlapping_deletes_in_txn(steps):
     with pytest.raises(ProtocolVersion, match="a transaction that deletes"):
         level_1.check(request("txn", (), (), steps))
 
@@ -60,5 +60,5 @@ def test_level_1_rejects_overlapping_deletes_in_txn(steps):
          (("put", "/a", b"", False, 5), ("delete_prefix", "/b/")), (("range", "/", 5, True),)),
     ],
 )  # fmt: skip
-def test_level_1_accepts_writes_of_release_0_1_0(command):
+def test_feature_level_1_accepts_writes_of_release_0_1_0(command):
     level_1.check(request(*command))

@@ -159,7 +159,7 @@ def test_invalid_peer_message_is_rejected(fields):
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x01", b"\x01\x01", b"\xa2\xff\xff", b"\x91" * 3_000 + b"\x01",
                                   b"\xd4\x05\x00", b"\xd6\xff\x00\x00\x00\x00", b"\x81\x91\x01\x01"])  # fmt: skip
-def test_unpack_rejects_anything_but_one_plain_object(data):
+def test_unpack_rejects_anything_but_one_plain_msgpack_object(data):
     with pytest.raises(Malformed):
         unpack(data)
     if data not in (b"", b"\x01\x01"):

@@ -79,17 +79,17 @@ def required_permissions(name, *arguments):
 
 
 @pytest.mark.parametrize(("call", "expected"), REQUEST_CASES, ids=[call[0] for call, _ in REQUEST_CASES])
-def test_request_permissions_use_correct_arguments(call, expected):
+def test_request_requires_permissions_on_the_keys_in_its_arguments(call, expected):
     assert required_permissions(*call) == expected
 
 
 @pytest.mark.parametrize(("step", "expected"), STEP_CASES, ids=[step[0] for step, _ in STEP_CASES])
-def test_step_permissions_use_correct_arguments(step, expected):
+def test_txn_step_requires_permissions_on_the_keys_in_its_arguments(step, expected):
     assert required_permissions("txn", (), (step,)) == [*expected, RequiredPermission(ANY_WRITE)]
 
 
 @pytest.mark.parametrize(("declarations", "cases"), [(OPERATIONS, REQUEST_CASES), (STEPS, STEP_CASES)])
-def test_every_argument_dependent_permission_has_a_case(declarations, cases):
+def test_every_argument_dependent_permission_has_a_test_case(declarations, cases):
     dependent_names = {
         name
         for name, declaration in declarations.items()

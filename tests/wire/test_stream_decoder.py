@@ -23,14 +23,14 @@ def test_decoder_yields_same_objects_for_any_chunk_size(chunk_size):
     assert decoder.consumed_bytes == len(data)
 
 
-def test_packer_and_array_header_match_pack():
+def test_reusable_packer_and_array_header_give_same_bytes_as_pack():
     pack = codec.packer()
     assert [pack(value) for value in OBJECTS] == list(map(codec.pack, OBJECTS))
     assert codec.array_header(5) + b"".join(map(pack, OBJECTS)) == codec.pack(OBJECTS)
     assert codec.array_header(4_096) == codec.pack([0] * 4_096)[:3]
 
 
-def test_object_is_yielded_with_its_last_chunk():
+def test_decoder_yields_object_as_soon_as_its_last_chunk_arrives():
     decoder = StreamDecoder(10, 1_000)
     packed = codec.pack((1, 2))
     assert list(decoder.feed(packed[:-1])) == []

@@ -81,7 +81,7 @@ class AsyncPool:
         """The number of requests and pipelines in flight."""
         self._idle_future: asyncio.Future[None] | None = None
         self._write_permits = AsyncPermits(WRITE_PERMITS_MAX)
-        self.serial_permits = AsyncPermits(limits.SESSION_SERIALS)
+        self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
         self._lock_request_permits = AsyncPermits(LOCK_REQUESTS_MAX)
         self._other_request_permits = AsyncPermits(OTHER_REQUESTS_MAX)
 

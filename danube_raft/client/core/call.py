@@ -166,7 +166,7 @@ class Call:
         self._claim = claim
         self._serial = session.begin_write(claim) if self.is_write else None
         self._started_at = self._last_progress_at = now
-        lock_wait_ms = min(_parse_lock_args(args).wait_ms, limits.REQUEST_MS) if op == "lock" else 0
+        lock_wait_ms = min(_parse_lock_args(args).wait_ms, limits.MAX_REQUEST_DURATION_MS) if op == "lock" else 0
         self._timeout_ms = timeout_ms
         self._deadline = now + timeout_ms + lock_wait_ms
         self._deleted_count = 0
@@ -221,7 +221,11 @@ class Call:
         if self._current_request_id:
             self._current_request_id = 0
             self._rotate_endpoint()
-        if self.is_write and self._endpoint_by_request_id and now - self._last_progress_at > limits.WRITE_RETRY_MS:
+        if (
+            self.is_write
+            and self._endpoint_by_request_id
+            and now - self._last_progress_at > limits.WRITE_RETRY_WINDOW_MS
+        ):
             raise self._build_final_error()
         self._has_started = True
         endpoint_index = self._endpoints.next_available(self._endpoint_index, now)
@@ -334,7 +338,9 @@ class Call:
             lock_wait_ms = max(0, round(self._lock_wait_deadline - now))
             args = _parse_lock_args(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
         if self.is_write:
-            remaining_ms = min(remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.REQUEST_MS)
+            remaining_ms = min(
+                remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
+            )
         else:
             remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
         if self._op == "delete_prefix":
@@ -354,10 +360,10 @@ class Call:
             session_token,
         )
         body = codec.pack((*header, *session_fields, *args))
-        if len(body) > limits.REQUEST_BYTES:
+        if len(body) > limits.MAX_REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.classify_local_error(
-                errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.REQUEST_BYTES}")
+                errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.MAX_REQUEST_BYTES}")
             )
         return body
 
@@ -417,7 +423,7 @@ class Call:
 
     def _is_awaiting_feature_level(self) -> bool:
         """Whether the last error says that `auth_enable` waits for members to confirm the feature level."""
-        return self._last_error is not None and self._last_error.details == wire.UNCONFIRMED_LEVEL
+        return self._last_error is not None and self._last_error.details == wire.UNCONFIRMED_FEATURE_LEVEL
 
     def _is_node_specific_error(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""

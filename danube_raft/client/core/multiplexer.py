@@ -24,7 +24,7 @@ from danube_raft.wire.client import R_REQUEST_ID, unpack_replies
 
 FRAME_BYTES_MAX = 1 << 20
 FRAME_REQUESTS_MAX = 1_000
-"""Limits of one frame. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
+"""Limits of one frame. Every node accepts as much (see the `GUARANTEED_` constants in `wire/limits.py`)."""
 FRAMES_PER_RECEIVE_MAX = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 

@@ -74,7 +74,7 @@ from danube_raft.wire.lease_operations import (
     LockOp,
     LockRow,
 )
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_LEASE
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_LEASE_ID
 from danube_raft.wire.passwords import hash_password
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 from danube_raft.wire.transactions import TxnOp
@@ -248,15 +248,15 @@ def next_lease_page_start(first_id: int, page: list[LeaseInfo]) -> int | None:
     IDs from 2^53 up are listed on separate pages, and so are IDs from 2^63 up, which are negative for etcd clients.
     """
     if page:
-        return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
+        return page[-1].lease + 1 if page[-1].lease < MAX_LEASE_ID else None
     return next(
-        (next_first_id for next_first_id in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < next_first_id), None
+        (next_first_id for next_first_id in (MAX_INTEGER, FIRST_NEGATIVE_LEASE_ID) if first_id < next_first_id), None
     )
 
 
 def is_end_of_leases(first_id: int, error: Rejected) -> bool:
     """Whether a page was rejected only because the cluster is below feature level 3, and has no such lease IDs."""
-    return first_id >= FIRST_NEGATIVE_LEASE and isinstance(error, InvalidArgument | ProtocolVersion)
+    return first_id >= FIRST_NEGATIVE_LEASE_ID and isinstance(error, InvalidArgument | ProtocolVersion)
 
 
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
@@ -450,7 +450,7 @@ def password_request(
             raise InvalidArgument("the password must not be empty")
         password_hash = hash_password(data)
     return build_request_without_result(
-        op_class(name=name, password_hash=password_hash, secret=secrets.token_bytes(arguments.SECRET_BYTES))
+        op_class(name=name, password_hash=password_hash, secret=secrets.token_bytes(arguments.TOKEN_SECRET_BYTES))
     )
 
 

@@ -52,9 +52,9 @@ class ClientSession:
     """The client ID, write serials and newest seen revision that all requests of a client share.
 
     Thread-safe and signal-safe, like `RevisionTracker`. The *low-water mark* is the lowest serial in flight. Nodes
-    discard the results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS`
-    write permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
-    otherwise frees the permits of all writes that the low-water mark passes.
+    discard the results of serials below it, and reject serials far above it, so a client has
+    `limits.SESSION_SERIAL_WINDOW` write permits. Each new write takes one permit. `end_write` frees no permit while an
+    older write is in flight, and otherwise frees the permits of all writes that the low-water mark passes.
 
     A serial is in flight until `end_write`, or until its claim is inactive (`claim.py`). Each update is one atomic
     statement, so these invariants hold wherever an interrupt lands: no serial is allocated twice, and
@@ -105,13 +105,13 @@ class ClientSession:
     @property
     def can_write(self) -> bool:
         """Whether the session has a free serial for another write."""
-        return self._next_serial - self.low_water < limits.SESSION_SERIALS
+        return self._next_serial - self.low_water < limits.SESSION_SERIAL_WINDOW
 
     def is_in_window(self, serial: int) -> bool:
         """Whether nodes accept the serial, given the oldest write that is still in flight."""
         if self.low_water < serial:
             self.advance_low_water()
-        return serial - self.low_water < limits.SESSION_SERIALS
+        return serial - self.low_water < limits.SESSION_SERIAL_WINDOW
 
     def allocate_serial(self, claim: Claim | None) -> int:
         """Put the next serial in flight. It must not be sent before `is_in_window` returns True."""

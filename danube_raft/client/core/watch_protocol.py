@@ -237,7 +237,7 @@ class WatchProtocol:
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
         self._cluster_id = cluster_id
-        frame = wire.read_frame(reply[wire.R_RESULT :])
+        frame = wire.read_watch_frame(reply[wire.R_RESULT :])
         if isinstance(frame, wire.EventsFrame):
             self._on_events(frame, size_bytes)
             return 0

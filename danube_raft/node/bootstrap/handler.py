@@ -34,7 +34,7 @@ from danube_raft.config import SEEDS_MAX, Config, is_address
 from danube_raft.node.boot import requested_founding_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
-from danube_raft.storage.data_dir import FOUNDING_MAX_BYTES, NODE_ID_LIMIT, DataDir
+from danube_raft.storage.data_dir import MAX_FOUNDING_RECORD_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import (
@@ -85,7 +85,7 @@ class Bootstrap(Handler):
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
         self._send_prepare_init_at = self._next_log_at = self._reason_log_count = self._now = 0
-        founding_record = data_dir.read_founding()
+        founding_record = data_dir.read_founding_record()
         if founding_record is not None:
             self._adopt_founding_record(founding_record)
 
@@ -194,7 +194,7 @@ class Bootstrap(Handler):
                 f"node {self._own_member.node_id} has already agreed to join cluster {self._founding_record.cluster_id}"
             )
         members = unpack_configuration(founding_record.configuration).members
-        if len(founding_record.configuration) > FOUNDING_MAX_BYTES or founding_record.initialiser not in {
+        if len(founding_record.configuration) > MAX_FOUNDING_RECORD_BYTES or founding_record.initialiser not in {
             member.node_id for member in members
         }:
             return "the configuration is too large or does not include the leader"
@@ -203,7 +203,7 @@ class Bootstrap(Handler):
     def _validate_founding_record(self, requested_record: FoundingRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
         if (
-            len(requested_record.configuration) > FOUNDING_MAX_BYTES
+            len(requested_record.configuration) > MAX_FOUNDING_RECORD_BYTES
             or requested_record.cluster_id == 0
             or requested_record.initialiser == 0
         ):
@@ -385,7 +385,7 @@ class Bootstrap(Handler):
         return [self._describe_pending_member(member, now) for member in pending_members]
 
     def _persist_founding_record(self, founding_record: FoundingRecord) -> None:
-        self._data_dir.save_founding(founding_record)
+        self._data_dir.save_founding_record(founding_record)
         self._adopt_founding_record(founding_record)
         self._seeds.cancel_requests(self._now)
 

@@ -21,11 +21,11 @@ from danube_raft.wire.client import (
     R_REVISION,
     R_STATUS,
     R_TERM,
-    UNCONFIRMED_LEVEL,
+    UNCONFIRMED_FEATURE_LEVEL,
     WireReply,
     read_error,
 )
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, WireRecord
 
 MessageT = TypeVar("MessageT")
@@ -132,7 +132,7 @@ def translate_error(reply: WireReply) -> EtcdError:
         )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         status_and_text = LOGIN_ERRORS.get(details, status_and_text)
-    elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
+    elif code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL:
         status_and_text = Status.FAILED_PRECONDITION, message
     elif code == errors.Rejected.code and details == ALARM_ACTIVE:
         status_and_text = Status.DATA_LOSS, "corrupt cluster"
@@ -226,12 +226,12 @@ def clamp_to_node_integer(number: int) -> int:
 
 def to_node_lease_id(lease: int) -> int:
     """The node's ID for a lease ID of an etcd client."""
-    return lease & MAX_LEASE
+    return lease & MAX_LEASE_ID
 
 
 def to_etcd_lease_id(lease: int) -> int:
     """The etcd client's ID for a lease ID of the node."""
-    return lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
+    return lease if lease < FIRST_NEGATIVE_LEASE_ID else lease - MAX_LEASE_ID - 1
 
 
 def check_key(key: bytes) -> None:

@@ -30,7 +30,7 @@ from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 from danube_raft.wire.user_operations import WhoamiOp
 from danube_raft.wire.watch_operations import WatchPollOp
@@ -239,7 +239,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         exchange.is_working = True
         try:
             execution = Execution(
-                client, service(request), on_result, on_error, exchange.headers.timeout_ms or REQUEST_MS
+                client, service(request), on_result, on_error, exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
             )
         except EtcdError as error:
             on_error(error)

@@ -34,7 +34,7 @@ from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, WireStep
 from danube_raft.wire.key_operations import DeleteOp
-from danube_raft.wire.limits import MAX_INTEGER, MAX_STEPS
+from danube_raft.wire.limits import MAX_INTEGER, MAX_TXN_STEPS
 from danube_raft.wire.transactions import (
     DeleteRangeStep,
     PutStep,
@@ -56,7 +56,7 @@ COMPARE_OPERATORS: Final = ("=", ">", "<", "!=")
 def txn(request: Any) -> Procedure:
     """Serve Txn."""
     steps: list[Operation[Any]] = []
-    transaction = _translate_txn(request, MAX_STEPS, steps)
+    transaction = _translate_txn(request, MAX_TXN_STEPS, steps)
     range_steps = [step for step in steps if isinstance(step, RangeStep)]
     if len(range_steps) == len(steps):
         operations = (*request.success, *request.failure)

@@ -42,7 +42,7 @@ from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, LogRateLimiter
 from danube_raft.wire import permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_serial, parse_operation
-from danube_raft.wire.commands import ANONYMOUS, Command, to_command, to_keyed_command
+from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import unpack_configuration
@@ -233,7 +233,7 @@ class Access(Service):
         is_anonymous_below_level_3 = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
         if is_anonymous_below_level_3 or self.authenticate(request.key) is ADMIN_CREDENTIAL:
             return to_command(request.fields)
-        return to_keyed_command(request.fields, request.key)
+        return to_authenticated_command(request.fields, request.key)
 
     # ---------------------------------------------------------------- rejections
 

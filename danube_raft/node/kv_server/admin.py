@@ -39,7 +39,7 @@ from danube_raft.wire.cluster_operations import (
 )
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import build_command
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
 from danube_raft.wire.status import (
     ConsensusDiagnostics,
@@ -311,7 +311,7 @@ class LeadershipService(Service):
         return self._replica.role.term, self._replica.role.leader_id
 
     def _serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
-        request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
+        request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
         if (op.known_term, op.known_leader) != self._term_and_leader or request.deadline <= now:
             self._respond(request)
             return

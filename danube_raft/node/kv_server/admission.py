@@ -43,7 +43,7 @@ from danube_raft.wire import feature_levels, level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
-from danube_raft.wire.limits import REQUEST_BYTES
+from danube_raft.wire.limits import MAX_REQUEST_BYTES
 from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
@@ -102,8 +102,8 @@ class Admission(Service):
         if not self._replica.role.is_member and kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if kind == WRITE:
-            if request.size > REQUEST_BYTES:
-                raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}")
+            if request.size > MAX_REQUEST_BYTES:
+                raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {MAX_REQUEST_BYTES}")
             feature_level = self._replica.machine.feature_level
             if feature_level < 3 or feature_level < declaration.feature_level:
                 self._check_feature_level(request)

@@ -38,7 +38,7 @@ from danube_raft.wire.commands import SERIAL, SESSION, Command, SessionId, build
 from danube_raft.wire.declarations import RemovedResult
 from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
-from danube_raft.wire.limits import SESSION_SERIALS
+from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import TxnOp
 
 DELETE_PREFIX_OP = "delete_prefix"
@@ -247,7 +247,7 @@ class DeleteService(Service):
         elif (
             remaining_keys > (self._max_keys_per_chunk if serial else 0)
             and not chunks.is_last_chunk_rejected
-            and chunks.next_serial < SESSION_SERIALS
+            and chunks.next_serial < SESSION_SERIAL_WINDOW
         ):
             self._propose_chunk(delete, chunks, now)
         else:

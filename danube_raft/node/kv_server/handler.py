@@ -67,7 +67,7 @@ from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check
 from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.entry import entry_bytes
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 
@@ -299,8 +299,8 @@ class KvServer(Handler):
                 timeout_ms = fields[TIMEOUT_MS]
                 if timeout_ms is None:
                     timeout_ms = self._default_timeout_ms
-                elif timeout_ms > REQUEST_MS:
-                    timeout_ms = REQUEST_MS
+                elif timeout_ms > MAX_REQUEST_DURATION_MS:
+                    timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
                 request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
                 self._serve(request, now)

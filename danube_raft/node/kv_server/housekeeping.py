@@ -2,8 +2,8 @@
 
 Both are ordinary log commands, so every replica applies them identically. When an expiry is applied, each lease's
 deadline and generation are checked again, against the cluster time of the entry. At most one command of each kind is in
-flight. It is considered lost on a role change, or after `REQUEST_MS`, when its batch is no longer proposed. Compactions
-are rate-limited (`ProposalPacer`).
+flight. It is considered lost on a role change, or after `MAX_REQUEST_DURATION_MS`, when its batch is no longer
+proposed. Compactions are rate-limited (`ProposalPacer`).
 
 After a restart, cluster time resumes from the timestamp of the last entry. While leases exist, an idle leader therefore
 proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
@@ -23,7 +23,7 @@ from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
@@ -106,7 +106,7 @@ class Housekeeping(Service):
         needs_time_checkpoint = now - self._cluster_time_seen_at >= config.lease_checkpoint_ms and len(leases) > 0
         if expired_leases or needs_time_checkpoint:
             self._next_expiry_check_at = now + config.expiry_check_ms
-            self._expiry_proposal_deadline = now + REQUEST_MS
+            self._expiry_proposal_deadline = now + MAX_REQUEST_DURATION_MS
             self._write_service.propose(ExpireOp(tuple(expired_leases)), on_applied=self._on_expiry_applied)
 
     def _on_expiry_applied(self) -> None:

@@ -24,10 +24,10 @@ from danube_raft.node.kv_server.level_raiser import describe_members
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import Batch, WriteService
-from danube_raft.wire.client import UNCONFIRMED_LEVEL
+from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from danube_raft.wire.cluster_operations import ConfirmFeatureLevelOp, DigestOp
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 AUTH_FEATURE_LEVEL = 3
 CONFIRMATION_CHECK_INTERVAL_MS = 100
@@ -87,7 +87,7 @@ class LevelConfirmation(Service):
             and self._admission.caught_up
             and not self._has_batches_before_auth_level()
         ):
-            self._next_confirmation_at = now + REQUEST_MS
+            self._next_confirmation_at = now + MAX_REQUEST_DURATION_MS
             self._write_service.propose(ConfirmFeatureLevelOp())
         self.wake(now + CONFIRMATION_CHECK_INTERVAL_MS)
 
@@ -117,5 +117,5 @@ class LevelConfirmation(Service):
             f"authentication was not enabled: still waiting for {members} to confirm "
             f"feature level {machine.feature_level}, because a member below level {AUTH_FEATURE_LEVEL} would "
             "keep serving anonymous clients. Start or reconnect each such member, or remove it, and try again",
-            UNCONFIRMED_LEVEL,
+            UNCONFIRMED_FEATURE_LEVEL,
         )

@@ -24,7 +24,7 @@ from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.lease_operations import LockListOp, LockListResult, LockOp, LockResult
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.records import KEY
 
 
@@ -62,7 +62,7 @@ class LockService(Service):
 
     def _serve_lock_request(self, op: LockOp, request: ClientRequest, now: int) -> None:
         fields, min_revision = request.fields, request.fields[MIN_REVISION]
-        wait_until = now + min(op.wait_ms, REQUEST_MS)
+        wait_until = now + min(op.wait_ms, MAX_REQUEST_DURATION_MS)
         if min_revision is not None:
             fields = replace_operation(fields, op._replace(seen=min_revision[MIN_REVISION_NUMBER]))
         self._write_service.write(

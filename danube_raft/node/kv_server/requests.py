@@ -21,7 +21,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request, parse_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import OperationT
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 MAX_ARRAY_ITEMS = 1_024
 """Maximum length of an array in a request. The longest valid array is the 1,000 leases of `lease_keep_alive`."""
@@ -81,7 +81,7 @@ class BodySplitter:
             max_ext_len=0,
             max_array_len=MAX_ARRAY_ITEMS,
             max_buffer_size=self._max_bytes,
-            **codec.NO_MAPS,
+            **codec.REJECT_MAPS_OPTIONS,
         )
 
     def split(self, body: bytes) -> tuple[list[tuple[Any, int]], str]:
@@ -254,7 +254,9 @@ class SlowRequestLog:
         """Record the completion of a request. `stages` lists its (stage, end time) pairs in order."""
         config = self._config
         timeout_ms = request[TIMEOUT_MS]
-        effective_timeout_ms = config.request_timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
+        effective_timeout_ms = (
+            config.request_timeout_ms if timeout_ms is None else min(timeout_ms, MAX_REQUEST_DURATION_MS)
+        )
         arrived_at = deadline - effective_timeout_ms
         if self.is_slow(now - arrived_at):
             self.record(str(request[OP]), arrived_at, now, stages)

@@ -28,7 +28,7 @@ from danube_raft.wire.client import REQUEST_ID, STATUS_OK
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import KvStatus
 
 
@@ -48,8 +48,8 @@ class ProposalPacer:
         self._is_applied = False
 
     def record_proposal(self, now: int) -> None:
-        """Record a proposal. It is considered lost if it is not applied within `REQUEST_MS`."""
-        self._proposed_at, self.ready_at = now, now + REQUEST_MS
+        """Record a proposal. It is considered lost if it is not applied within `MAX_REQUEST_DURATION_MS`."""
+        self._proposed_at, self.ready_at = now, now + MAX_REQUEST_DURATION_MS
 
     def record_applied(self) -> None:
         """Record that the command was applied."""

@@ -23,7 +23,7 @@ from danube_raft.wire.client import OP, Request, parse_operation
 from danube_raft.wire.declarations import WATCH, WRITE, Operation
 from danube_raft.wire.key_operations import AllocateIdOp, RangeOp
 from danube_raft.wire.lease_operations import LockOp
-from danube_raft.wire.operations import OPERATIONS, POLLS
+from danube_raft.wire.operations import LONG_POLL_OPERATIONS, OPERATIONS
 from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
 from danube_raft.wire.transactions import ReadTxnOp, TxnOp, parse_step
 from danube_raft.wire.watch_operations import WatchOp, WatchPollOp
@@ -58,7 +58,7 @@ _WRITE_OPERATIONS: Final = frozenset(op for op, declaration in OPERATIONS.items(
 _KEY_ARGUMENTS: Final = ("key", "prefix", "path", "start", "counter")
 """If the first argument of an operation or step has one of these names, the request counts towards that key."""
 _BLOCKING_OPERATIONS: Final = (
-    POLLS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
+    LONG_POLL_OPERATIONS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
 )
 """Operations that block by design, and are not ranked among the slowest requests."""
 _MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))

@@ -39,7 +39,7 @@ from danube_raft.node.kv_server.service import Quota, Replica, Service, route
 from danube_raft.node.kv_server.usage import RequestOrigin
 from danube_raft.wire.client import FRAME_PROGRESS, REQUEST_ID, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.watch_operations import (
@@ -279,7 +279,7 @@ class WatchService(Service):
     # ---------------------------------------------------------------- long polls
 
     def _watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
-        request = request._replace(deadline=now + min(op.wait_ms, REQUEST_MS))
+        request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
         self._read_queue.serve(request, partial(self._try_poll, op.after_revision), now)
 
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:

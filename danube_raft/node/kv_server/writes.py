@@ -11,9 +11,9 @@ Invariants:
 - A request gets exactly one response, when it is applied or at its deadline. If its batch may be in any node's log
   (`proposals_in_doubt`), the response at the deadline is `Uncertain`. Otherwise it is `NoLeader` or `Timeout`, and the
   request is removed from the batch, so that it is never applied.
-- A batch is not proposed once its requests are older than `REQUEST_MS`. Otherwise a node that was partitioned for a
-  long time could propose writes that its clients have retried elsewhere, after the sessions that would detect the
-  duplicates have expired. `housekeeping.py` retries its own commands from such a batch.
+- A batch is not proposed once its requests are older than `MAX_REQUEST_DURATION_MS`. Otherwise a node that was
+  partitioned for a long time could propose writes that its clients have retried elsewhere, after the sessions that
+  would detect the duplicates have expired. `housekeeping.py` retries its own commands from such a batch.
 - Pending commands and bytes are bounded. Requests beyond the limit are rejected with `Overloaded`.
 """
 
@@ -46,7 +46,7 @@ from danube_raft.wire.commands import NAME, Command, build_command, pack_batch, 
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, REQUEST_MS
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import TXN, TxnOp
@@ -105,7 +105,7 @@ def cached_result(machine: Machine, command: Command) -> Result:
 
 def _is_too_old_to_propose(batch: Batch, now: int) -> bool:
     """Whether all requests of a batch are older than the longest possible timeout."""
-    return now - batch.arrived_at >= REQUEST_MS
+    return now - batch.arrived_at >= MAX_REQUEST_DURATION_MS
 
 
 class BatchQueue:
@@ -312,7 +312,7 @@ class BatchQueue:
                 retries.append(self._propose(batch, now))
             elif self._has_leader:
                 self.next_tick_at = min(self.next_tick_at, max(retry_at, self._overloaded_until))
-            self.next_tick_at = min(self.next_tick_at, batch.deadline, batch.arrived_at + REQUEST_MS)
+            self.next_tick_at = min(self.next_tick_at, batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS)
         return retries, expired
 
     def _expire_overdue_requests(self, batch: Batch, now: int) -> list[ExpiredRequest]:
@@ -361,7 +361,7 @@ def _limit_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseLis
     if any(unpack_caller(request.envelope)):
         return page
     first_id = request.parse(LeaseListOp).first
-    id_limit = next((id_limit for id_limit in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first_id < id_limit), None)
+    id_limit = next((id_limit for id_limit in (MAX_INTEGER, FIRST_NEGATIVE_LEASE_ID) if first_id < id_limit), None)
     if id_limit is None:
         return page
     return LeaseListResult(tuple([row for row in page.rows if read_as(LeaseRow, row).lease < id_limit]))

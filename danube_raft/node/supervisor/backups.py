@@ -32,7 +32,7 @@ from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.files import DISK, convert_os_errors, is_directory
-from danube_raft.storage.snapshot_file import SYNC_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
+from danube_raft.storage.snapshot_file import FSYNC_INTERVAL_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import read_as
@@ -269,7 +269,7 @@ class BackupScheduler:
             closing(ChunkReader(source)) as source_reader,
             open(target, "xb", opener=partial(os.open, mode=0o600)) as target_file,
         ):
-            while chunk := source_reader.read(target_file.tell(), SYNC_BYTES):
+            while chunk := source_reader.read(target_file.tell(), FSYNC_INTERVAL_BYTES):
                 self._keep_lease_alive()
                 target_file.write(chunk)
                 target_file.flush()

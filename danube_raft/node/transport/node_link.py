@@ -36,8 +36,13 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
-from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
-from danube_raft.wire.operations import POLLS
+from danube_raft.wire.limits import (
+    GUARANTEED_FRAME_BYTES,
+    GUARANTEED_REQUESTS_PER_FRAME,
+    MAX_REQUEST_DURATION_MS,
+    MIN_WATCH_IDLE_TIMEOUT_MS,
+)
+from danube_raft.wire.operations import LONG_POLL_OPERATIONS
 from danube_raft.wire.watch_operations import WatchCreditOp
 
 ReplyCallback = Callable[[WireReply], None]
@@ -59,7 +64,7 @@ SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
-KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
+KEEP_ALIVE_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
 REPLY_GRACE_MS = 1_000
 """The node responds by the deadline. A response that is this much later is considered lost."""
@@ -85,7 +90,9 @@ def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
     frame: list[bytes] = []
     frame_bytes = 0
     for request in requests:
-        if frame and (len(frame) == FRAME_REQUESTS or frame_bytes + len(request) > FRAME_BYTES):
+        if frame and (
+            len(frame) == GUARANTEED_REQUESTS_PER_FRAME or frame_bytes + len(request) > GUARANTEED_FRAME_BYTES
+        ):
             yield frame
             frame, frame_bytes = [], 0
         frame.append(request)
@@ -204,12 +211,12 @@ class NodeLink:
         if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
             self._loop.call_soon(_deliver, callback, OVERLOADED_REPLY)
             return request_id
-        if op in POLLS:
+        if op in LONG_POLL_OPERATIONS:
             callback = self._count_as_long_poll(callback)
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
         self._pending_requests[request_id] = (
             callback,
-            monotonic() + (min(timeout_ms, REQUEST_MS) + REPLY_GRACE_MS) / 1_000,
+            monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
             user,
         )
         self._send_queues[user][request_id] = packed

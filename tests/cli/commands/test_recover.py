@@ -272,7 +272,7 @@ class Interrupted(Exception):
 def recover_unprompted(path):
     """Run the steps of `node recover` without the prompt."""
     directory = RecoveredDir(path)
-    directory.acquire_for_recovery(empty=False)
+    directory.acquire_for_recovery(expect_empty=False)
     try:
         create_cluster(directory, read_data_dir(path, OLD_IDENTITY), RAFT, CLIENT, lambda _: 100)
     finally:

@@ -148,7 +148,7 @@ class Scenario:
         state, directory = read_snapshot(path), RecoveredDir(self._directory / f"node{self.migration_count}")
         if is_release_0_3:
             state.machine.set_feature_level(3)
-        directory.acquire_for_recovery(empty=True)
+        directory.acquire_for_recovery(expect_empty=True)
         try:
             create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange)
         finally:

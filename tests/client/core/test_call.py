@@ -8,7 +8,12 @@ from danube_raft.client.core.endpoints import RETRY_BACKOFF_MAX_MS, RETRY_BACKOF
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, level_1
-from danube_raft.wire.limits import REQUEST_BYTES, REQUEST_MS, SESSION_SERIALS, WRITE_RETRY_MS
+from danube_raft.wire.limits import (
+    MAX_REQUEST_BYTES,
+    MAX_REQUEST_DURATION_MS,
+    SESSION_SERIAL_WINDOW,
+    WRITE_RETRY_WINDOW_MS,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +83,7 @@ def test_timeout_fails_over_with_same_serial():
 def test_lock_attempt_timeout_is_capped_at_node_limit():
     driver = CallDriver("lock", "/l", 1, 3_600_000)
     driver.send()
-    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + REQUEST_MS
+    assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + MAX_REQUEST_DURATION_MS
 
 
 def test_lock_retry_sends_remaining_wait_time():
@@ -126,15 +131,15 @@ def test_writes_start_only_within_serial_window():
     """The window starts at the lowest serial in flight, regardless of how many writes are in flight."""
     session = ClientSession()
     assert session.begin_write() == 1
-    for serial in range(2, SESSION_SERIALS + 1):
+    for serial in range(2, SESSION_SERIAL_WINDOW + 1):
         assert session.can_write
         assert session.begin_write() == serial
         assert session.end_write(serial) == 0
     assert not session.can_write
     with pytest.raises(AssertionError):
         session.begin_write()
-    assert session.end_write(1) == SESSION_SERIALS
-    assert session.begin_write() == session.low_water == SESSION_SERIALS + 1
+    assert session.end_write(1) == SESSION_SERIAL_WINDOW
+    assert session.begin_write() == session.low_water == SESSION_SERIAL_WINDOW + 1
 
 
 def test_completing_oldest_write_frees_serials_of_completed_writes():
@@ -265,7 +270,7 @@ def test_auth_enable_timeout_names_member_with_unconfirmed_feature_level(lagging
     while driver.now < TIMEOUT_MS:
         request = driver.send()
         if driver.attempts[-1][0] == "a:1":
-            driver.reject(request, errors.Timeout("waiting for b:2", wire.UNCONFIRMED_LEVEL))
+            driver.reject(request, errors.Timeout("waiting for b:2", wire.UNCONFIRMED_FEATURE_LEVEL))
         elif lagging_error:
             driver.reject(request, lagging_error)
         driver.wait()
@@ -310,7 +315,7 @@ def test_delete_prefix_deadline_extends_on_progress():
         driver.now += 2_000
         driver.reject(request, errors.Uncertain("not yet", 1_000 * (round_number + 1)))
         driver.now = driver.call.wait_until
-    assert driver.now > WRITE_RETRY_MS
+    assert driver.now > WRITE_RETRY_WINDOW_MS
     last = driver.send()
     driver.reject(last, errors.Uncertain("not yet", 100_000))
     driver.now += TIMEOUT_MS
@@ -327,10 +332,10 @@ def test_stale_serial_fails_immediately_as_uncertain():
 
 
 def test_write_is_not_retried_beyond_session_retention():
-    driver = CallDriver(timeout_ms=2 * WRITE_RETRY_MS)
+    driver = CallDriver(timeout_ms=2 * WRITE_RETRY_WINDOW_MS)
     error = driver.run_until_error()
     assert isinstance(error, errors.Uncertain)
-    assert WRITE_RETRY_MS < driver.now <= WRITE_RETRY_MS + ATTEMPT_TIMEOUT_MS
+    assert WRITE_RETRY_WINDOW_MS < driver.now <= WRITE_RETRY_WINDOW_MS + ATTEMPT_TIMEOUT_MS
 
 
 def test_disconnect_fails_over_immediately_with_same_serial():
@@ -546,7 +551,7 @@ def test_invalid_request_is_rejected_without_using_serial(op, args, error_class)
 
 
 def test_oversized_request_is_rejected_before_sending():
-    driver = CallDriver("put", "/k", b"v" * REQUEST_BYTES)
+    driver = CallDriver("put", "/k", b"v" * MAX_REQUEST_BYTES)
     with pytest.raises(errors.RequestTooLarge):
         driver.call.next_attempt(0.0)
 
@@ -557,8 +562,8 @@ def test_oversized_retry_leaves_write_uncertain():
     while session.next_request_id() < 125:
         pass
     overhead_bytes = len(codec.pack(CallDriver("put", "/k", b"v" * 70_000, False, session=session).send())) - 70_000
-    driver = CallDriver("put", "/k", b"v" * (REQUEST_BYTES - overhead_bytes), False, session=session)
-    assert len(codec.pack(driver.send())) == REQUEST_BYTES
+    driver = CallDriver("put", "/k", b"v" * (MAX_REQUEST_BYTES - overhead_bytes), False, session=session)
+    assert len(codec.pack(driver.send())) == MAX_REQUEST_BYTES
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 

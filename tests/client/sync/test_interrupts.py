@@ -34,7 +34,7 @@ def interrupts(request):
 @pytest.fixture(autouse=True)
 def scarce_permits(short_attempt_timeout, monkeypatch):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
     monkeypatch.setattr(endpoints, "RETRY_BACKOFF_MIN_MS", 0)
 
@@ -58,7 +58,7 @@ def check_serials(node):
     """A serial identifies one write, and was never below the low-water mark when it was sent."""
     writes = {}
     for request in node.requests_for("put"):
-        assert 0 <= request[wire.SERIAL] - request[wire.LOW_WATER] < limits.SESSION_SERIALS
+        assert 0 <= request[wire.SERIAL] - request[wire.LOW_WATER] < limits.SESSION_SERIAL_WINDOW
         identity = request[wire.CLIENT_ID], request[wire.SERIAL]
         assert writes.setdefault(identity, request[wire.ARGS :]) == request[wire.ARGS :]
 
@@ -349,7 +349,7 @@ def test_lock_stays_held_after_lookup_of_its_exit_method(real_client, inline_fin
 def shared_client(node, monkeypatch):
     monkeypatch.setattr(pool, "SHARED_CHANNEL_CONCURRENCY_MIN", 1)
     monkeypatch.setattr(pool, "CHANNELS_MAX", 4)
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 4)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 4)
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
         yield store
     check_serials(node)

@@ -141,7 +141,7 @@ def restore_handler():
 @pytest.mark.parametrize("seed", range(int(os.environ.get("INTERRUPT_SEEDS", "1"))))
 def test_random_operations_with_signals_match_the_model(danube_node, monkeypatch, restore_handler, seed):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as observer:
         first_revision = observer.put("/start", 0).revision + 1
         descriptors, threads = count_resources()

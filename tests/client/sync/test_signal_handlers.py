@@ -202,7 +202,7 @@ def test_ctrl_c_during_lock_open_releases_lock(danube_store):
 
 def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
     """A serial that is never released stops the store's writes as soon as the serial window is full."""
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     with MetadataStore(node.endpoint) as store:
         for target_line in itertools.count(1, 5):
             line_counter = itertools.count(1)

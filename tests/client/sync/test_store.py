@@ -241,7 +241,7 @@ def _start_held_put(node, store, threads):
 
 def test_write_beyond_serial_window_waits_for_oldest(node, open_store, monkeypatch, threads):
     """The node would reject such a write, and then also a retry of the oldest write."""
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     with open_store(node.endpoint, timeout_ms=20_000) as store:
         held_put = _start_held_put(node, store, threads)
@@ -258,7 +258,7 @@ def test_write_beyond_serial_window_waits_for_oldest(node, open_store, monkeypat
 
 
 def test_invalid_write_releases_its_serial(node, open_store, monkeypatch):
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     with open_store(node.endpoint) as store:
         for _ in range(5):
             with pytest.raises(errors.KeyEmpty):
@@ -267,7 +267,7 @@ def test_invalid_write_releases_its_serial(node, open_store, monkeypatch):
 
 
 def test_write_without_free_serial_raises_overloaded(node, open_store, monkeypatch, threads):
-    monkeypatch.setattr(limits, "SESSION_SERIALS", 1)
+    monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 1)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)
     with open_store(node.endpoint, timeout_ms=20_000) as store:
         held_put = _start_held_put(node, store, threads)

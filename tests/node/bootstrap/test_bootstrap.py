@@ -57,9 +57,9 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     world = BootstrapWorld(size, size)
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
-    founding = world.hosts[0].data_dir.read_founding()
+    founding = world.hosts[0].data_dir.read_founding_record()
     assert founding.initialiser == min(host.node_id for host in world.hosts)
-    assert all(host.data_dir.read_founding() == founding for host in world.hosts)
+    assert all(host.data_dir.read_founding_record() == founding for host in world.hosts)
     members = unpack_configuration(founding.configuration).members
     assert [member.node_id for member in members] == sorted(host.node_id for host in world.hosts)
     assert {(member.kind, member.raft_addr, member.client_addr) for member in members} == {
@@ -285,10 +285,10 @@ def heal(world):
 def test_restarted_initialiser_resumes_its_bootstrap():
     world = start_with_partition(9, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
-    founding = host_1.data_dir.read_founding()
+    founding = host_1.data_dir.read_founding_record()
     assert founding is not None
-    assert host_2.data_dir.read_founding() == founding
-    assert host_3.data_dir.read_founding() is None
+    assert host_2.data_dir.read_founding_record() == founding
+    assert host_3.data_dir.read_founding_record() is None
     assert not world.completed_clusters
     assert host_1.waiting == "waiting for h3:1 (node 30) to respond"
     host_1.crash()
@@ -296,10 +296,10 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     assert host_2.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
     host_1.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert host_1.data_dir.read_founding() == founding
+    assert host_1.data_dir.read_founding_record() == founding
     world.cut_links = set()
     await_single_cluster(world)
-    assert host_1.data_dir.read_founding() == founding
+    assert host_1.data_dir.read_founding_record() == founding
 
 
 def test_member_down_during_bootstrap_joins_later():
@@ -330,26 +330,26 @@ def test_member_wiped_before_prepare_init_restarts_bootstrap():
     world = BootstrapWorld(12, node_ids=[10, 20, 30])
     host_1, host_2, host_3 = world.hosts
     start_all(world)
-    assert world.run(lambda: host_1.data_dir.read_founding() is not None, BOOTSTRAP_TIMEOUT_MS)
-    first = host_1.data_dir.read_founding()
-    assert host_3.data_dir.read_founding() is None
+    assert world.run(lambda: host_1.data_dir.read_founding_record() is not None, BOOTSTRAP_TIMEOUT_MS)
+    first = host_1.data_dir.read_founding_record()
+    assert host_3.data_dir.read_founding_record() is None
     host_3.crash()
     host_3.wipe(25)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert host_2.data_dir.read_founding() == first
+    assert host_2.data_dir.read_founding_record() == first
     assert not world.completed_clusters
     host_3.start()
     assert await_single_cluster(world) == {10, 20, 25}
-    assert host_1.data_dir.read_founding() != first
+    assert host_1.data_dir.read_founding_record() != first
 
 
 def test_member_wiped_after_prepare_init_restarts_bootstrap():
     world = start_with_partition(13, partitioned_index=1)
     host_1, host_2, host_3 = world.hosts
-    first = host_1.data_dir.read_founding()
+    first = host_1.data_dir.read_founding_record()
     assert first is not None
-    assert host_3.data_dir.read_founding() == first
-    assert host_2.data_dir.read_founding() is None
+    assert host_3.data_dir.read_founding_record() == first
+    assert host_2.data_dir.read_founding_record() is None
     host_3.crash()
     host_3.wipe(5)
     host_3.start()
@@ -359,7 +359,7 @@ def test_member_wiped_after_prepare_init_restarts_bootstrap():
     assert host_1.waiting == "waiting for h2:1 to respond"
     heal(world)
     assert await_single_cluster(world) == {5, 10, 20}
-    founding = host_1.data_dir.read_founding()
+    founding = host_1.data_dir.read_founding_record()
     assert founding != first
     assert founding.initialiser == 10
 
@@ -382,7 +382,7 @@ def test_restarted_initialiser_detects_replaced_member():
 def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     world = start_with_partition(17, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
-    assert host_2.data_dir.read_founding() == host_1.data_dir.read_founding() is not None
+    assert host_2.data_dir.read_founding_record() == host_1.data_dir.read_founding_record() is not None
     host_3.crash()
     for host in (host_1, host_2):
         host.crash()
@@ -400,7 +400,9 @@ def test_lost_initialiser_blocks_members_until_wiped():
     host_1, host_2, host_3 = world.hosts
     start_all(world)
     assert world.run(
-        lambda: host_2.data_dir.read_founding() is not None and host_3.data_dir.read_founding() is not None,
+        lambda: (
+            host_2.data_dir.read_founding_record() is not None and host_3.data_dir.read_founding_record() is not None
+        ),
         BOOTSTRAP_TIMEOUT_MS,
     )
     host_1.crash()
@@ -426,7 +428,7 @@ def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
-    host.data_dir.save_founding(FoundingRecord(cluster_id, host.node_id, packed, 1))
+    host.data_dir.save_founding_record(FoundingRecord(cluster_id, host.node_id, packed, 1))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -441,7 +443,7 @@ def test_lowest_id_wins_among_racing_initialisers(seed):
         host.start()
     assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
-    founding = world.hosts[0].data_dir.read_founding()
+    founding = world.hosts[0].data_dir.read_founding_record()
     assert founding.initialiser == min(host.node_id for host in initialisers)
 
 
@@ -479,7 +481,7 @@ def inject_faults(world, steps):
             had_other_seed_lists = True
             host.start(tuple(rng.sample(world.addresses, rng.randint(1, len(world.addresses)))))
         elif kind == "plan" and not host.up and not host.cluster_id:
-            founding = host.data_dir.read_founding()
+            founding = host.data_dir.read_founding_record()
             if founding is None or founding.initialiser == host.node_id:
                 with contextlib.suppress(CrashError):
                     bind_to_own_plan(world, host, world.new_id())
@@ -605,7 +607,7 @@ def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
     reply = send_prepare_init(start_bootstrap(data_dir), sender, peer.PrepareInit(77, configuration, 1))
     assert not reply.promised
     assert expected_text in reply.reason
-    assert data_dir.read_founding() is None
+    assert data_dir.read_founding_record() is None
 
 
 def test_prepare_init_is_idempotent_and_exclusive():
@@ -615,7 +617,7 @@ def test_prepare_init_is_idempotent_and_exclusive():
         assert send_prepare_init(node, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)) == peer.PrepareInitReply(
             True, "", 77
         )
-    assert data_dir.read_founding() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
+    assert data_dir.read_founding_record() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
     for message in (peer.PrepareInit(78, VALID_CONFIGURATION, 1), peer.PrepareInit(77, VALID_CONFIGURATION, 2)):
         reply = send_prepare_init(node, 20, message)
         assert not reply.promised
@@ -661,7 +663,7 @@ def take_probe_nonce(node, now):
 
 def test_reply_to_pre_restart_probe_does_not_cancel_bootstrap_agreement():
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
     earlier_start, later_start = (Bootstrap(CONFIG, data_dir, rng.randrange, lambda: 5) for _ in range(2))
     old_nonce, new_nonce = take_probe_nonce(earlier_start, 0), take_probe_nonce(later_start, 0)
@@ -683,7 +685,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_initialiser_abandoning_cluster_cancels_bootstrap_agreement(cluster_id):
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 77)
     assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
@@ -693,13 +695,13 @@ def test_initialiser_abandoning_cluster_cancels_bootstrap_agreement(cluster_id):
         assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     else:
         # No node is bound, and this one has the lowest ID.
-        founding = data_dir.read_founding()
+        founding = data_dir.read_founding_record()
         assert founding.initialiser == 10
 
 
 def test_node_joins_only_its_agreed_cluster_once_that_is_initialised():
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         deliver_node_info(
@@ -717,7 +719,7 @@ def test_bootstrap_agreements_count_only_for_same_cluster_and_member():
     data_dir = MemoryDataDir(10)
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
-    founding = data_dir.read_founding()
+    founding = data_dir.read_founding_record()
     ((edge, request),) = node.outbox
     assert (edge, request.header.receiver) == (SEED_EDGE, 20)
     assert request.message == peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)

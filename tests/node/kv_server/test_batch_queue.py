@@ -11,7 +11,7 @@ from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.wire.client import VERSION
 from danube_raft.wire.commands import pack_batch
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
 
 CONFIG = Config()
@@ -204,9 +204,11 @@ def test_batch_older_than_request_timeout_is_not_reproposed():
     list(batches.flush(0))
     list(batches.leader_changed(has_leader=False, now=1_000))
     assert len(batches.tick(5_000)[1]) == 1
-    assert [proposal.seq for proposal in batches.leader_changed(has_leader=True, now=REQUEST_MS - 1)] == [1]
-    assert list(batches.leader_changed(has_leader=True, now=REQUEST_MS)) == []
-    assert batches.tick(REQUEST_MS) == ([], [])
+    assert [proposal.seq for proposal in batches.leader_changed(has_leader=True, now=MAX_REQUEST_DURATION_MS - 1)] == [
+        1
+    ]
+    assert list(batches.leader_changed(has_leader=True, now=MAX_REQUEST_DURATION_MS)) == []
+    assert batches.tick(MAX_REQUEST_DURATION_MS) == ([], [])
     assert (batches.waiting_commands, batches.waiting_bytes) == (0, 0)
     assert batches.next_tick_at == NEVER
 
@@ -215,7 +217,7 @@ def test_expired_batch_overtaken_by_later_batch_is_not_reproposed():
     batches = queue_with_leader()
     add_put(batches, 1)
     list(batches.flush(0))
-    add_put(batches, 2, deadline=REQUEST_MS + 5_000)
-    list(batches.flush(REQUEST_MS - 1))
+    add_put(batches, 2, deadline=MAX_REQUEST_DURATION_MS + 5_000)
+    list(batches.flush(MAX_REQUEST_DURATION_MS - 1))
     assert batches.pop_applied(2) is not None
-    assert list(batches.fence(2, REQUEST_MS)) == []
+    assert list(batches.fence(2, MAX_REQUEST_DURATION_MS)) == []

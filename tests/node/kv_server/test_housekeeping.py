@@ -14,7 +14,7 @@ from danube_raft.node.kv_server.housekeeping import HOUSEKEEPING_DELAY_MS
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import NAME
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 TTL_MS = 100
 
@@ -41,18 +41,18 @@ def test_lost_expiry_proposal_for_renewed_lease_causes_no_busy_loop(tmp_path):
     for index in range(2, 80):
         renew(index, 5_000)
         node.advance(1_000)
-    assert node.now - start > REQUEST_MS
+    assert node.now - start > MAX_REQUEST_DURATION_MS
 
 
 def test_lost_lease_expiry_proposal_is_retried(tmp_path):
-    """The batch is abandoned after `REQUEST_MS`, although the leader has not changed."""
+    """The batch is abandoned after `MAX_REQUEST_DURATION_MS`, although the leader has not changed."""
     node = SteppedKv(tmp_path)
     node.serve()
     node.commit(batch(1, payload("put_with_ttl", "/a", b"x", TTL_MS)))
     node.receive_from_consensus(local.Role("leader", 1, 1, 10, node.now, 1))
     node.advance(TTL_MS)
     assert take_proposals(node) == {(1, "expire")}
-    node.advance(REQUEST_MS - 1)
+    node.advance(MAX_REQUEST_DURATION_MS - 1)
     assert take_proposals(node) <= {(1, "expire")}, "only the same batch is retried"
     node.advance(1)
     assert take_proposals(node) == {(2, "expire")}

@@ -8,7 +8,7 @@ from stepped_node import NODE_ID, SteppedNode
 from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, LOG
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Role
 
 TERM = 2
@@ -46,7 +46,7 @@ def test_leadership_poll_returns_unchanged_leader_at_deadline():
     assert node.pop_replies(long_poll) == []
     node.advance(200)
     assert len(node.pop_replies(long_poll)) == 1
-    node.advance(REQUEST_MS - 501)
+    node.advance(MAX_REQUEST_DURATION_MS - 501)
     assert node.pop_replies(unbounded_poll) == []
     node.advance(1)
     assert len(node.pop_replies(unbounded_poll)) == 1

@@ -11,7 +11,7 @@ from danube_raft.errors import NoLeader, PermissionDenied
 from danube_raft.kv import locks
 from danube_raft.node.handler import pack_caller
 from danube_raft.node.kv_server import locks as service
-from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE_ID
 
 
 def node_with_leases(count, config=None):
@@ -91,10 +91,10 @@ def test_lease_list_page_ends_before_ids_too_large_for_old_clients():
     """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients higher IDs."""
     node = node_with_leases(1)
     node.machine.feature_level = 3
-    for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE):
+    for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE_ID):
         assert node.call("lease_grant", 60_000, lease)[0] == 0
     pages = [[row[0] for row in node.call("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]
-    assert pages == [[1], [], [MAX_INTEGER, 2**63 - 1], [MAX_LEASE]]
+    assert pages == [[1], [], [MAX_INTEGER, 2**63 - 1], [MAX_LEASE_ID]]
     etcd = b"etcd", pack_caller(b"", b"host"), b""
     number = node.send("lease_list", envelope=etcd)
     node.settle()

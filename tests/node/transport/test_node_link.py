@@ -86,7 +86,7 @@ async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(add
 
 
 async def test_frames_beyond_socket_queue_arrive_in_order(address, monkeypatch):
-    monkeypatch.setattr(node_link, "FRAME_REQUESTS", 1)
+    monkeypatch.setattr(node_link, "GUARANTEED_REQUESTS_PER_FRAME", 1)
     with AbsentNode(address) as node:
         keys = list(range(20 * node_link.SOCKET_QUEUE_FRAMES))
         for key in keys:

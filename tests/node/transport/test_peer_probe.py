@@ -98,7 +98,7 @@ class BootstrapThread:
         with locked_data_dir(self._config, inheritable=False) as data_dir:
             self.result = ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),))
             identity = data_dir.read_identity()
-            self.stored_state = (identity.cluster_id, data_dir.read_founding())
+            self.stored_state = (identity.cluster_id, data_dir.read_founding_record())
 
     def join(self, *, stop):
         if stop:
@@ -115,7 +115,7 @@ def test_stopped_bootstrap_keeps_its_agreement_to_join_on_disk(tmp_path):
     bootstrap.join(stop=True)
     assert (bootstrap.result, bootstrap.stored_state) == (False, (0, None))
     with locked_data_dir(config_1, inheritable=False) as data_dir:
-        data_dir.save_founding(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
+        data_dir.save_founding_record(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
         without_seeds = replace(config_1, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             ensure_cluster(without_seeds, data_dir, ())

@@ -31,12 +31,12 @@ from danube_raft.node.etcd.service import (
     require_admin,
     serve_coroutine,
 )
-from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL, WireReply
+from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_ETCD_NAME_BYTES, TOKEN_SECRET_BYTES
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_FEATURE_LEVEL, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import read_as
 from danube_raft.wire.declarations import Operation
-from danube_raft.wire.passwords import PASSWORD_BYTES
+from danube_raft.wire.passwords import MAX_PASSWORD_BYTES
 from danube_raft.wire.user_operations import (
     AuthDisableOp,
     AuthEnableOp,
@@ -77,7 +77,7 @@ async def _submit_change(client: Client, operation: Operation[Any]) -> WireReply
         try:
             return await client.request(NodeRequest(operation))
         except EtcdError as error:
-            awaits_feature_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_LEVEL
+            awaits_feature_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_FEATURE_LEVEL
             if not awaits_feature_level or monotonic() >= deadline:
                 raise
         await asyncio.sleep(RETRY_DELAY_S)
@@ -253,7 +253,7 @@ class AuthService:
     async def _authenticate(self, request: Any, client: Client) -> Any:
         if request.ByteSize() > MAX_LOGIN_REQUEST_BYTES:
             raise server_error(*_LOGIN_FAILED_ERROR)
-        name = request.name if len(request.name.encode()) <= MAX_NAME_BYTES else ""
+        name = request.name if len(request.name.encode()) <= MAX_ETCD_NAME_BYTES else ""
         reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=NODE_USER))
         login = UserLoginOp.read_result(reply[R_RESULT:])
         credentials = client.credentials
@@ -271,7 +271,7 @@ class AuthService:
         await _require(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
         password_hash = None if request.options.no_password else await self._password_hash(request, client)
         create_op = UserCreateOp(
-            name=request.name, password_hash=password_hash, secret=secrets.token_bytes(SECRET_BYTES)
+            name=request.name, password_hash=password_hash, secret=secrets.token_bytes(TOKEN_SECRET_BYTES)
         )
         return _header_only_response(await _submit_change(client, create_op))
 
@@ -280,15 +280,15 @@ class AuthService:
         # As in etcd, no password matches after a change to the empty password.
         is_password_empty = not (request.password or request.hashedPassword)
         password_hash = b"" if is_password_empty else await self._password_hash(request, client)
-        token_secret = secrets.token_bytes(SECRET_BYTES)
+        token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
         change_op = UserPasswordOp(name=request.name, password_hash=password_hash, secret=token_secret)
         return _header_only_response(await _submit_change(client, change_op))
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
         self._require_password_transport()
         password = request.password.encode()
-        if len(password) > PASSWORD_BYTES:
-            raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {PASSWORD_BYTES} bytes")
+        if len(password) > MAX_PASSWORD_BYTES:
+            raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {MAX_PASSWORD_BYTES} bytes")
         await client.result(require_admin())
         if password or not request.hashedPassword:
             return await self._password_verifier.hash(client.host, password)

@@ -37,7 +37,7 @@ from danube_raft.wire.client import (
     EventsFrame,
     ProgressFrame,
     WireReply,
-    read_frame,
+    read_watch_frame,
 )
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
 from danube_raft.wire.records import WireEvent
@@ -256,7 +256,7 @@ class RangeWatch:
     def _process_frame(self, reply: WireReply) -> None:
         if reply[R_STATUS]:
             self._cancel_or_restart(reply)
-        elif isinstance(frame := read_frame(reply[R_RESULT:]), EventsFrame):
+        elif isinstance(frame := read_watch_frame(reply[R_RESULT:]), EventsFrame):
             self._on_events(frame)
         else:
             self._on_progress_mark(frame, reply[R_REVISION])
