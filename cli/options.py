@@ -326,10 +326,10 @@ def _with_options(
     """Set the signature of `wrapper`: the context, the arguments of `command` except the first, and `extra_options`."""
     # Typer reads the options of a command from its signature.
     command_signature = signature(command, eval_str=True)
-    first_parameter, *own_parameters = command_signature.parameters.values()
+    first_parameter, *command_parameters = command_signature.parameters.values()
     parameters = [
         first_parameter.replace(name="ctx", annotation=typer.Context),
-        *own_parameters,
+        *command_parameters,
         *(
             Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
             for name, annotation in extra_options.items()
@@ -366,18 +366,18 @@ def _warn_about_misspelled_variables() -> None:
 
     Dissimilar names are not reported, because other software may define variables with the same prefix.
     """
-    common_variables = {
+    known_env_variables = {
         f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
     }
-    other_variables = {
+    env_variables_to_check = {
         name: value
         for name, value in os.environ.items()
-        if name.startswith("DANUBE_RAFT_") and name not in common_variables
+        if name.startswith("DANUBE_RAFT_") and name not in known_env_variables
     }
-    if other_variables:
+    if env_variables_to_check:
         from danube_raft.config import unknown_variable_warnings
 
-        for text in unknown_variable_warnings(other_variables, MIN_TYPO_SIMILARITY):
+        for text in unknown_variable_warnings(env_variables_to_check, MIN_TYPO_SIMILARITY):
             warn(text)
 
 

@@ -98,13 +98,13 @@ def format_bytes(size: float) -> str:
 
 def format_duration(ms: float) -> str:
     """A duration with two or three digits."""
-    for unit, unit_ms, max_in_unit in (
+    for unit, unit_ms, next_unit_threshold in (
         ("ms", 1, 1_000),
         ("s", 1_000, 120),
         ("min", 60_000, 120),
         ("h", 3_600_000, 48),
     ):
-        if ms / unit_ms < max_in_unit:
+        if ms / unit_ms < next_unit_threshold:
             return f"{f'{ms / unit_ms:.{0 if ms / unit_ms >= 10 else 1}f}'.removesuffix('.0')} {unit}"
     return f"{ms / 86_400_000:,.0f} days"
 

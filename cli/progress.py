@@ -52,7 +52,7 @@ class ProgressBar:
         """Start the next phase of the work."""
         self.label, self.total, self.unit, self.done = label, total, unit, 0
 
-    def set_done(self, done: int) -> None:
+    def set_completed_count(self, done: int) -> None:
         """Set `done`. For use as a callback."""
         self.done = done
 
@@ -94,10 +94,10 @@ class ProgressBar:
                 parts.append(f"[{'#' * int(fraction * BAR_WIDTH):-<{BAR_WIDTH}}]")
             parts.append(f"{int(100 * fraction)} %,")
         if self.unit and (done or total):
-            amount_texts = [
+            done_and_total_texts = [
                 f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in (done, total)
             ]
-            parts.append(f"{' of '.join(amount_texts) if total else amount_texts[0]} {self.unit},")
+            parts.append(f"{' of '.join(done_and_total_texts) if total else done_and_total_texts[0]} {self.unit},")
         return " ".join([*parts, f"{elapsed_s:.0f} s"])
 
 

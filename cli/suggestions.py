@@ -9,7 +9,7 @@ from typer.core import TyperGroup
 MAX_COMMAND_WORDS = 3
 """Maximum number of words in a command of another tool."""
 
-_FOREIGN_COMMANDS = {
+_ALIASES_BY_SUGGESTED_COMMAND = {
     "--help": "help",
     "--version": "version",
     "bench": "benchmark, check perf",
@@ -64,7 +64,7 @@ _FOREIGN_COMMANDS = {
 """The commands of other tools, by the equivalent `danube-raft` command."""
 
 COMMAND_SUGGESTIONS = {
-    alias: suggestion for suggestion, aliases in _FOREIGN_COMMANDS.items() for alias in aliases.split(", ")
+    alias: suggestion for suggestion, aliases in _ALIASES_BY_SUGGESTED_COMMAND.items() for alias in aliases.split(", ")
 }
 """Suggestions by the words that follow `danube-raft`. The longest match wins."""
 

@@ -303,9 +303,9 @@ class CrashLoop(Fatal):
     exit_code = 13
 
 
-def _classes_by_code(root: type[DanubeRaftError]) -> dict[int, type[DanubeRaftError]]:
-    classes = {root.code: root}
-    for subclass in root.__subclasses__():
+def _classes_by_code(base_class: type[DanubeRaftError]) -> dict[int, type[DanubeRaftError]]:
+    classes = {base_class.code: base_class}
+    for subclass in base_class.__subclasses__():
         classes.update(_classes_by_code(subclass))
     return classes
 

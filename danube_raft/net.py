@@ -101,11 +101,11 @@ def resolve_in_background(
     if not _HOST_NAME.fullmatch(_parse_host(address)):
         raise ValueError("not a valid host name")
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
-    result_address = f"inproc://resolver-{next(_resolver_ids)}"
-    receiver.connect(result_address)
+    result_socket_address = f"inproc://resolver-{next(_resolver_ids)}"
+    receiver.connect(result_socket_address)
     thread = threading.Thread(
         target=_run_resolver,
-        args=(context, address, result_address, delay_s, preferred_address),
+        args=(context, address, result_socket_address, delay_s, preferred_address),
         name=f"resolve {address}",
         daemon=True,
     )
@@ -113,7 +113,7 @@ def resolve_in_background(
         thread.start()
     except RuntimeError:
         with suppress(zmq.ZMQError), zmq.Socket(context, zmq.DEALER) as placeholder_socket:
-            placeholder_socket.bind(result_address)
+            placeholder_socket.bind(result_socket_address)
         raise
 
 

@@ -57,12 +57,12 @@ def reserve_ports(count: int) -> Iterator[int]:
     rng = random.SystemRandom()
     while True:
         base_port = rng.randrange(FIRST_PORT, LAST_PORT - count)
-        with contextlib.ExitStack() as reservations:
+        with contextlib.ExitStack() as reserving_sockets:
             try:
                 for port in range(base_port, base_port + count):
                     with socket.socket() as probe_socket:
                         probe_socket.bind((HOST, port))
-                    reservation = reservations.enter_context(socket.socket())
+                    reservation = reserving_sockets.enter_context(socket.socket())
                     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     reservation.bind((HOST, port))
             except OSError:

@@ -111,7 +111,7 @@ def test_imports_respect_package_layers(path):
 @pytest.mark.parametrize(
     "path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda source_path: str(source_path.relative_to(ROOT))
 )
-def test_process_packages_do_not_import_each_other(path):
+def test_packages_of_different_node_processes_do_not_import_each_other(path):
     name = str(path.relative_to(ROOT / "danube_raft"))
     own_package = name.split("/")[1]
     for line, module in _imports(parse_file(path)):

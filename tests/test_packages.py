@@ -116,7 +116,7 @@ def test_sdist_excludes_tests_and_docs(checkout, wheels):
     assert {"LICENSE", "README.md", "cli", "danube_raft", "pyproject.toml", "setup.py"} <= top
 
 
-def test_later_commit_builds_higher_version(checkout, wheels):
+def test_package_version_increases_with_each_git_commit(checkout, wheels):
     """pip relies on this to replace an older build."""
     built_version = Version(wheels[0].name.split("-")[1])
     tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()

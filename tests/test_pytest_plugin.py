@@ -44,7 +44,7 @@ def test_node_fixture_starts_quickly():
 """The time limit allows for a busy machine. An idle machine takes 40 ms."""
 
 
-def test_danube_store_is_isolated_per_test_without_configuration(tmp_path):
+def test_store_fixture_needs_no_setup_and_isolates_each_test(tmp_path):
     """As in an application's project, nothing is imported or configured, and the environment is for another node."""
     (tmp_path / "test_program.py").write_text(USER_TEST_FILE)
     process = subprocess.run(
@@ -72,7 +72,7 @@ def test_danube_store_is_isolated_per_test_without_configuration(tmp_path):
     assert "4 passed" in process.stdout, process.stdout + process.stderr
 
 
-def test_port_reservation_blocks_ports_and_ignores_global_seed():
+def test_reserve_ports_binds_ports_without_using_global_rng():
     """All xdist workers seed the global generator identically."""
     random.seed(1)
     random_state = random.getstate()

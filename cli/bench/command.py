@@ -42,7 +42,7 @@ class TargetNodes(StrEnum):
     FOLLOWER = "follower"
 
 
-def _count_option(help_text: str) -> Any:
+def _positive_int_option(help_text: str) -> Any:
     return typer.Option(metavar="N", min=1, help=help_text)
 
 
@@ -56,12 +56,14 @@ def bench(
             help="put, get, or watch (puts while watchers receive the events).",
         ),
     ],
-    clients: Annotated[int, _count_option("Number of clients; each has one request in flight.")] = 1,
-    connections: Annotated[int, _count_option("Number of connections, spread over the endpoints.")] = 1,
-    total: Annotated[int, _count_option("Requests, rounded down to a multiple of --clients.")] = 10_000,
+    clients: Annotated[int, _positive_int_option("Number of clients; each has one request in flight.")] = 1,
+    connections: Annotated[int, _positive_int_option("Number of connections, spread over the endpoints.")] = 1,
+    total: Annotated[int, _positive_int_option("Requests, rounded down to a multiple of --clients.")] = 10_000,
     value_size: Annotated[int, typer.Option(metavar="BYTES", min=0, help="Size of each value.")] = 256,
-    keys: Annotated[int, _count_option("Number of keys.")] = 1_000,
-    watchers: Annotated[int | None, _count_option(f"Watchers in watch mode. [default: {DEFAULT_WATCHERS}]")] = None,
+    keys: Annotated[int, _positive_int_option("Number of keys.")] = 1_000,
+    watchers: Annotated[
+        int | None, _positive_int_option(f"Watchers in watch mode. [default: {DEFAULT_WATCHERS}]")
+    ] = None,
     consistency: ConsistencyOption = None,
     at: Annotated[
         TargetNodes,
@@ -96,7 +98,7 @@ def bench(
     _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, -(-clients // connections))
 
     read_consistency = consistency or Consistency.SESSION
-    figures: dict[str, Any] = {
+    metrics: dict[str, Any] = {
         "system": "danube-raft",
         "mode": f"get-{read_consistency}" if mode is BenchMode.GET else mode.value,
         "clients": clients,
@@ -104,17 +106,17 @@ def bench(
     }
     with replace(settings, timeout_ms=STATUS_TIMEOUT_MS).store() as store:
         processes = node_processes(store)
-        endpoints, figures["leader"] = _select_endpoints(store, settings.endpoints, at)
-    figures["at"] = at.value
+        endpoints, metrics["leader"] = _select_endpoints(store, settings.endpoints, at)
+    metrics["at"] = at.value
     with contextlib.closing(_connect_load_generator(settings, endpoints, connections)) as load_generator:
         cpu_meter = CpuMeter(processes)
         key_indexes, value = _random_key_indexes(clients, total, keys), _make_value(value_size)
         benchmark = Benchmark(load_generator, cpu_meter, key_indexes, key_prefix, keys, value, settings.timeout_ms)
         with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load_generator, key_prefix):
-            result, event_figures = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
-    figures |= event_figures | summarize_run(result, cpu_meter) | {"measures": "server-capacity"}
-    _print_figures(figures, settings.format())
-    _raise_on_failures(figures, result)
+            result, watch_metrics = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
+    metrics |= watch_metrics | summarize_run(result, cpu_meter) | {"measures": "server-capacity"}
+    _print_metrics(metrics, settings.format())
+    _raise_on_failures(metrics, result)
 
 
 def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes) -> tuple[Sequence[str], str | None]:
@@ -135,12 +137,12 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
         raise NoLeader(f"{', '.join(addresses)} has no leader")
     roles = {status["endpoint"]: status.get("role") for status in statuses}
     leader = next((address for address in addresses if roles[address] == "leader"), None)
-    selected = (
+    selected_endpoints = (
         addresses if target is TargetNodes.ALL else [address for address in addresses if roles[address] == target]
     )
-    if not selected:
+    if not selected_endpoints:
         raise DanubeRaftError(f"none of {', '.join(addresses)} is a {target}")
-    return selected, leader
+    return selected_endpoints, leader
 
 
 def _connect_load_generator(settings: Settings, endpoints: Sequence[str], connections: int) -> LoadGenerator:
@@ -174,7 +176,9 @@ def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_co
     from .load import ClientGroup, put_templates
 
     value = bytes(min(value_size, MAX_REQUEST_BYTES))
-    request_bytes = len(ClientGroup(put_templates(1, [key], value, timeout_ms), [[0]], 1).first_requests([0], 0.0))
+    request_bytes = len(
+        ClientGroup(put_templates(1, [key], value, timeout_ms), [[0]], 1).encode_initial_requests([0], 0.0)
+    )
     if request_bytes > MAX_REQUEST_BYTES:
         raise typer.BadParameter(
             f"--value-size {value_size}: a request with its key may have at most {MAX_REQUEST_BYTES} bytes"
@@ -241,7 +245,7 @@ class Benchmark:
         if preload_result.first_error is not None:
             raise preload_result.first_error
         reply = self._load_generator.get(self._key_prefix)
-        session_token = (reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
+        session_token = (reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         templates = get_templates(len(self._key_indexes), self._keys, consistency, session_token, self._timeout_ms)
         with self._cpu_meter:
             return self._load_generator.run(templates, self._key_indexes)
@@ -254,13 +258,15 @@ class Benchmark:
         started_at = time.perf_counter()
         with self._cpu_meter:
             result = self._run_puts(self._key_indexes)
-            expected_events = len(result.latencies) * watcher_count
-            self._load_generator.receive_events(lambda: sum(watchers.events) >= expected_events, WATCH_IDLE_TIMEOUT_S)
+            expected_event_count = len(result.latencies) * watcher_count
+            self._load_generator.receive_events(
+                lambda: sum(watchers.events) >= expected_event_count, WATCH_IDLE_TIMEOUT_S
+            )
         event_count = sum(watchers.events)
         elapsed_s = max(watchers.last_event_at - started_at, 1e-9)
         return result, {
             "events": event_count,
-            "events_wanted": expected_events,
+            "events_wanted": expected_event_count,
             "events_per_s": event_count / elapsed_s,
         }
 
@@ -270,25 +276,25 @@ def summarize_run(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
     latencies = sorted(result.latencies)
     op_count = len(latencies)
 
-    def ms(seconds: float) -> float:
+    def to_milliseconds(seconds: float) -> float:
         return round(seconds * 1000, 3)
 
-    def us_per_op(seconds: float | None) -> float | None:
+    def to_microseconds_per_op(seconds: float | None) -> float | None:
         return round(seconds / op_count * 1e6, 1) if op_count and seconds is not None else None
 
     return {
         "ops": op_count,
         "ops_per_s": op_count / result.elapsed_s,
-        "p50_ms": ms(latencies[op_count // 2]) if op_count else None,
-        "p99_ms": ms(latencies[op_count * 99 // 100]) if op_count else None,
-        "max_ms": ms(latencies[-1]) if op_count else None,
+        "p50_ms": to_milliseconds(latencies[op_count // 2]) if op_count else None,
+        "p99_ms": to_milliseconds(latencies[op_count * 99 // 100]) if op_count else None,
+        "max_ms": to_milliseconds(latencies[-1]) if op_count else None,
         "errors": result.errors,
-        "nodes_cpu_us_per_op": us_per_op(cpu_meter.nodes_cpu_s),
-        "generator_cpu_us_per_op": us_per_op(cpu_meter.generator_cpu_s),
+        "nodes_cpu_us_per_op": to_microseconds_per_op(cpu_meter.nodes_cpu_s),
+        "generator_cpu_us_per_op": to_microseconds_per_op(cpu_meter.generator_cpu_s),
     }
 
 
-def _print_figures(figures: dict[str, Any], output_format: Format) -> None:
+def _print_metrics(figures: dict[str, Any], output_format: Format) -> None:
     cells = {
         name: "not known" if value is None else f"{value:.1f}" if name.endswith("_per_s") else value
         for name, value in figures.items()

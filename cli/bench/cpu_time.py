@@ -77,10 +77,10 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
             (process_name, psutil.Process(pid)) for status in statuses for process_name, pid in status["pids"].items()
         ]
         # The pids of a node in a container belong to other processes here.
-        are_node_processes = all(process.name() == f"dr-{process_name}" for process_name, process in processes)
+        all_process_names_match = all(process.name() == f"dr-{process_name}" for process_name, process in processes)
     except psutil.Error:
         return None
-    return [process for _, process in processes] if are_node_processes else None
+    return [process for _, process in processes] if all_process_names_match else None
 
 
 def _is_local_address(address: str) -> bool:

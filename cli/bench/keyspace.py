@@ -54,7 +54,7 @@ def delete_keys_on_exit(settings: Settings, load_generator: LoadGenerator, key_p
 
 def _delete_run_keys(settings: Settings, load_generator: LoadGenerator, key_prefix: str, timeout_ms: int) -> None:
     try:
-        load_generator.drain_writes(key_prefix, timeout_ms)
+        load_generator.wait_for_in_flight_writes(key_prefix, timeout_ms)
         with replace(settings, timeout_ms=timeout_ms).store() as store:
             store.delete_prefix(key_prefix)
     except DanubeRaftError as error:

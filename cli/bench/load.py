@@ -31,7 +31,7 @@ from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.net import describe_dns_failures, is_ip_address, resolve
 from danube_raft.wire import client as wire
-from danube_raft.wire.client import R_REQUEST_ID, R_STATUS, WireReply
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, WireReply
 from danube_raft.wire.codec import pack
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import DeleteOp, GetOp
@@ -47,7 +47,7 @@ WATCH_CREDIT_BYTES = 8 << 20
 KEEP_ALIVE_INTERVAL_S = PROBE_INTERVAL_MS / 1000
 """Time between two keep-alives of a watch: a node closes a watch whose client sends nothing for 30 s."""
 
-_UINT32_TAG = b"\xce"
+_MSGPACK_UINT32_TAG = b"\xce"
 """MessagePack: an unsigned 32-bit number follows."""
 
 
@@ -63,9 +63,9 @@ class RequestTemplates(NamedTuple):
     """
 
     header_start: bytes
-    client_parts: list[bytes]
+    encoded_client_fields: list[bytes]
     is_write: bool
-    key_parts: list[bytes]
+    encoded_key_arguments: list[bytes]
 
 
 def _encode_header(
@@ -73,8 +73,10 @@ def _encode_header(
 ) -> tuple[bytes, bytes]:
     """The bytes before and after the request id, up to the client id."""
     # The length of the array is the low half of its first byte.
-    array_start = bytes([0x90 | field_count, wire.VERSION])
-    return array_start + pack(op) + _UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(session_token)
+    msgpack_array_prefix = bytes([0x90 | field_count, wire.VERSION])
+    return msgpack_array_prefix + pack(op) + _MSGPACK_UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(
+        session_token
+    )
 
 
 def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
@@ -86,8 +88,8 @@ def put_templates(clients: int, keys: list[str], value: bytes, timeout_ms: int) 
     """Puts. Each client has a session of its own, with one serial in flight."""
     header_start, header_end = _encode_header("put", wire.ARGS + 2, timeout_ms, None, None)
     session_ids = [random.SystemRandom().randrange(1, MAX_INTEGER) for _ in range(clients)]
-    client_parts = [header_end + pack(session_id) + _UINT32_TAG for session_id in session_ids]
-    return RequestTemplates(header_start, client_parts, True, [pack(key) + pack(value) for key in keys])
+    encoded_client_fields = [header_end + pack(session_id) + _MSGPACK_UINT32_TAG for session_id in session_ids]
+    return RequestTemplates(header_start, encoded_client_fields, True, [pack(key) + pack(value) for key in keys])
 
 
 def get_templates(
@@ -107,18 +109,18 @@ class Watchers:
     def __init__(self, watch_count: int) -> None:
         self.events = [0] * (watch_count + 1)
         self.revisions = [0] * (watch_count + 1)
-        self.open_count = 0
+        self.open_watch_count = 0
         self.last_event_at = 0.0
-        self._used_credit = [0] * (watch_count + 1)
+        self._unacknowledged_bytes = [0] * (watch_count + 1)
 
     def handle_frame(self, reply: WireReply, size_bytes: int, now: float) -> bytes:
         """Process one watch frame and return the credit to send, if any. Raises the error that closed the watch."""
-        watch_id = reply[R_REQUEST_ID]
-        if reply[R_STATUS] != wire.STATUS_OK:
+        watch_id = reply[REPLY_REQUEST_ID]
+        if reply[REPLY_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
-        frame = wire.read_watch_frame(reply[wire.R_RESULT :])
+        frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         if isinstance(frame, wire.ProgressFrame):
-            self.open_count += self.revisions[watch_id] == 0
+            self.open_watch_count += self.revisions[watch_id] == 0
             self.revisions[watch_id] = max(self.revisions[watch_id], frame.revision)
             return b""
         if frame.revision <= self.revisions[watch_id]:
@@ -128,15 +130,19 @@ class Watchers:
         self.revisions[watch_id] = frame.revision - 1 if frame.has_more else frame.revision
         self.events[watch_id] += len(frame.events)
         self.last_event_at = now
-        self._used_credit[watch_id] += size_bytes
-        return self.credit_request(watch_id) if self._used_credit[watch_id] >= WATCH_CREDIT_BYTES // 4 else b""
+        self._unacknowledged_bytes[watch_id] += size_bytes
+        return (
+            self.build_flow_control_request(watch_id)
+            if self._unacknowledged_bytes[watch_id] >= WATCH_CREDIT_BYTES // 4
+            else b""
+        )
 
-    def credit_request(self, watch_id: int) -> bytes:
+    def build_flow_control_request(self, watch_id: int) -> bytes:
         """The request that returns the credit that a watch has used.
 
         It also keeps the watch alive, even with 0 bytes.
         """
-        credit, self._used_credit[watch_id] = self._used_credit[watch_id], 0
+        credit, self._unacknowledged_bytes[watch_id] = self._unacknowledged_bytes[watch_id], 0
         return wire.pack_operation(WatchCreditOp(watch=watch_id, credit_bytes=credit), 0)
 
 
@@ -169,7 +175,7 @@ class LoadGenerator:
                 endpoint, address = endpoints[index % len(endpoints)], addresses[index % len(endpoints)]
                 if not address:
                     raise NoConnection(describe_dns_failures([endpoint]) or f"cannot connect to {endpoint}")
-                self.sockets.append(open_dealer(self._context, keyring.key_for(endpoint)))
+                self.sockets.append(open_dealer(self._context, keyring.key_for_endpoint(endpoint)))
                 self.sockets[-1].ipv6 = address.startswith("[")
                 self.sockets[-1].connect(f"tcp://{address}")
             self._wait_connected(endpoints)
@@ -190,11 +196,11 @@ class LoadGenerator:
         if not socket.poll(self._timeout_ms):
             raise Timeout(f"no response to get within {self._timeout_ms} ms")
         (reply,) = wire.unpack_replies(socket.recv())
-        if reply[R_STATUS] != wire.STATUS_OK:
+        if reply[REPLY_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
         return reply
 
-    def drain_writes(self, key: str, timeout_ms: int) -> None:
+    def wait_for_in_flight_writes(self, key: str, timeout_ms: int) -> None:
         """Wait for all puts to finish by deleting `key`, which need not exist. Raises Timeout or NoConnection."""
         request_id = self._next_request_id
         for socket in self.sockets:
@@ -205,13 +211,13 @@ class LoadGenerator:
             while not has_reply:
                 if not socket.poll(poll_timeout_ms(deadline - time.monotonic() * 1000)):
                     raise Timeout(f"no response within {timeout_ms} ms")
-                has_reply = any(reply[R_REQUEST_ID] == request_id for reply in wire.unpack_replies(socket.recv()))
+                has_reply = any(reply[REPLY_REQUEST_ID] == request_id for reply in wire.unpack_replies(socket.recv()))
 
     def watch(self, prefixes: Sequence[str]) -> Watchers:
         """Open a watch for each prefix, from the next revision on. Raises Timeout if one is not open in time."""
         watch_count = len(prefixes)
         self.watchers = Watchers(watch_count)
-        from_revision = self.get(prefixes[0])[wire.R_REVISION] + 1
+        from_revision = self.get(prefixes[0])[wire.REPLY_REVISION] + 1
         for socket_index, socket in enumerate(self.sockets):
             requests = [
                 _pack_request(
@@ -225,9 +231,11 @@ class LoadGenerator:
             if requests:
                 self._send(socket, b"".join(requests))
         self._last_keep_alive_at = time.perf_counter()
-        self.receive_events(lambda: self.watchers.open_count == watch_count, self._timeout_ms / 1000)
-        if self.watchers.open_count < watch_count:
-            raise Timeout(f"{self.watchers.open_count} of {watch_count} watches are open after {self._timeout_ms} ms")
+        self.receive_events(lambda: self.watchers.open_watch_count == watch_count, self._timeout_ms / 1000)
+        if self.watchers.open_watch_count < watch_count:
+            raise Timeout(
+                f"{self.watchers.open_watch_count} of {watch_count} watches are open after {self._timeout_ms} ms"
+            )
         return self.watchers
 
     def _watch_ids(self, socket_index: int) -> range:
@@ -239,9 +247,11 @@ class LoadGenerator:
             return
         self._last_keep_alive_at = now
         for socket_index, socket in enumerate(self.sockets):
-            credit_requests = b"".join(map(self.watchers.credit_request, self._watch_ids(socket_index)))
-            if credit_requests:
-                self._send(socket, credit_requests)
+            flow_control_requests = b"".join(
+                map(self.watchers.build_flow_control_request, self._watch_ids(socket_index))
+            )
+            if flow_control_requests:
+                self._send(socket, flow_control_requests)
 
     def receive_events(self, is_done: Callable[[], bool], idle_timeout_s: float) -> None:
         """Receive watch frames until `is_done` returns true, or until no frame has arrived for `idle_timeout_s`."""
@@ -262,7 +272,7 @@ class LoadGenerator:
                 unpacker.feed(socket.recv(zmq.NOBLOCK))
             except zmq.Again:
                 break
-        self._frame_offset = unpacker.tell()
+        self._unpacked_byte_offset = unpacker.tell()
         return unpacker
 
     def _send(self, socket: zmq.Socket[bytes], body: bytes) -> None:
@@ -273,7 +283,7 @@ class LoadGenerator:
 
     def _handle_frame(self, reply: WireReply, now: float) -> bytes:
         end_offset = self._unpacker.tell()
-        frame_bytes, self._frame_offset = end_offset - self._frame_offset, end_offset
+        frame_bytes, self._unpacked_byte_offset = end_offset - self._unpacked_byte_offset, end_offset
         return self.watchers.handle_frame(reply, frame_bytes, now)
 
     @gc_paused()  # a garbage collection pause here would be attributed to the nodes
@@ -296,10 +306,12 @@ class LoadGenerator:
                 if socket_index < len(key_indexes):
                     self._send(
                         socket,
-                        group.first_requests(range(socket_index, len(key_indexes), len(self.sockets)), started_at),
+                        group.encode_initial_requests(
+                            range(socket_index, len(key_indexes), len(self.sockets)), started_at
+                        ),
                     )
             now = timeouts_checked_at = started_at
-            while group.active_clients:
+            while group.active_client_count:
                 for socket, _ in self._poller.poll(int(TIMEOUT_CHECK_INTERVAL_S * 1000)):
                     now = time.perf_counter()
                     body = group.handle_replies(self._receive_replies(socket), self._handle_frame, now)
@@ -334,23 +346,25 @@ class ClientGroup:
         self.latencies: list[float] = []
         self.error_count = 0
         self.first_error: DanubeRaftError | None = None
-        self.active_clients = len(key_indexes)
+        self.active_client_count = len(key_indexes)
         self._templates = templates
-        self._remaining_key_parts = [map(templates.key_parts.__getitem__, indexes) for indexes in key_indexes]
+        self._unsent_key_arguments = [
+            map(templates.encoded_key_arguments.__getitem__, indexes) for indexes in key_indexes
+        ]
         self._first_request_id = first_request_id
         self._in_flight_ids = [first_request_id + client for client in range(len(key_indexes))]
         self._sent_at = [0.0] * len(key_indexes)
 
-    def first_requests(self, clients: Iterable[int], now: float) -> bytes:
+    def encode_initial_requests(self, clients: Iterable[int], now: float) -> bytes:
         """The first requests of some clients."""
         parts: list[bytes] = []
         for client in clients:
             self._sent_at[client] = now
             request_id = self._in_flight_ids[client].to_bytes(4, "big")
-            parts += (self._templates.header_start, request_id, self._templates.client_parts[client])
+            parts += (self._templates.header_start, request_id, self._templates.encoded_client_fields[client])
             if self._templates.is_write:
-                parts += (request_id, _UINT32_TAG, request_id)
-            parts.append(next(self._remaining_key_parts[client]))
+                parts += (request_id, _MSGPACK_UINT32_TAG, request_id)
+            parts.append(next(self._unsent_key_arguments[client]))
         return b"".join(parts)
 
     def handle_replies(
@@ -361,12 +375,12 @@ class ClientGroup:
     ) -> bytes:
         """Process responses and return the next requests of their clients. This is the hot loop of a run."""
         header_start, client_parts, is_write, _ = self._templates
-        in_flight_ids, sent_at, key_parts = self._in_flight_ids, self._sent_at, self._remaining_key_parts
+        in_flight_ids, sent_at, key_parts = self._in_flight_ids, self._sent_at, self._unsent_key_arguments
         record_latency = self.latencies.append
         first_request_id, clients = self._first_request_id, len(in_flight_ids)
         parts: list[bytes] = []
         for reply in replies:
-            request_id = reply[R_REQUEST_ID]
+            request_id = reply[REPLY_REQUEST_ID]
             if request_id < first_request_id:
                 parts.append(on_frame(reply, now))
                 continue
@@ -376,23 +390,31 @@ class ClientGroup:
                     f"received a response to request {request_id}, but client {client} is waiting for request "
                     f"{in_flight_ids[client]}"
                 )
-            if reply[R_STATUS]:
+            if reply[REPLY_STATUS]:
                 self._record_error(reply)
             else:
                 record_latency(now - sent_at[client])
-            key_part = next(key_parts[client], None)
-            if key_part is None:
+            encoded_key_argument = next(key_parts[client], None)
+            if encoded_key_argument is None:
                 in_flight_ids[client] = 0
-                self.active_clients -= 1
+                self.active_client_count -= 1
                 continue
             request_id += clients
             in_flight_ids[client] = request_id
             sent_at[client] = now
-            id_bytes = request_id.to_bytes(4, "big")
+            encoded_request_id = request_id.to_bytes(4, "big")
             if is_write:
-                parts += (header_start, id_bytes, client_parts[client], id_bytes, _UINT32_TAG, id_bytes, key_part)
+                parts += (
+                    header_start,
+                    encoded_request_id,
+                    client_parts[client],
+                    encoded_request_id,
+                    _MSGPACK_UINT32_TAG,
+                    encoded_request_id,
+                    encoded_key_argument,
+                )
             else:
-                parts += (header_start, id_bytes, client_parts[client], key_part)
+                parts += (header_start, encoded_request_id, client_parts[client], encoded_key_argument)
         return b"".join(parts)
 
     def _record_error(self, reply: WireReply) -> None:
@@ -402,12 +424,13 @@ class ClientGroup:
 
     def check_timeouts(self, now: float, timeout_s: float) -> None:
         """Raise Timeout if a request has had no response for `timeout_s`."""
-        timed_out = [
+        timed_out_requests = [
             client
             for client, request_id in enumerate(self._in_flight_ids)
             if request_id and now - self._sent_at[client] > timeout_s
         ]
-        if timed_out:
+        if timed_out_requests:
             raise Timeout(
-                f"{len(timed_out)} requests got no response within {timeout_s:g} s; {len(self.latencies)} succeeded"
+                f"{len(timed_out_requests)} requests got no response within {timeout_s:g} s; "
+                f"{len(self.latencies)} succeeded"
             )

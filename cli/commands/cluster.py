@@ -64,15 +64,15 @@ def start(
     from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
 
-    settings = _shared_settings(assignments, cluster_key_file)
+    settings = _parse_cluster_wide_settings(assignments, cluster_key_file)
     cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
     stop_request = StopRequest()
     directory = parse_path("--data-dir", data_dir)
-    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODE_COUNT, CLIENT_PORT))
+    cluster_plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODE_COUNT, CLIENT_PORT))
     is_existing_cluster = has_data(directory)
     try:
         with (
-            running(directory, plan, cluster_key_file, etcd, **settings) as members,
+            running(directory, cluster_plan, cluster_key_file, etcd, **settings) as members,
             selectors.DefaultSelector() as selector,
         ):
             selector.register(stop_request.descriptor, selectors.EVENT_READ)
@@ -86,7 +86,7 @@ def start(
         raise PortInUse(f"{error.message}; {advice}") from None
 
 
-def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None) -> dict[str, str]:
+def _parse_cluster_wide_settings(assignments: list[str] | None, cluster_key_file: str | None) -> dict[str, str]:
     """Return the settings of `--set`, which apply to all nodes. Raises typer.BadParameter or ConfigInvalid."""
     from danube_raft.config import load, setting_descriptions
 
@@ -128,7 +128,7 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
             else:
                 selector.unregister(selector_key.fileobj)
                 running_count -= 1
-                _report_exit(node)
+                _report_node_exit(node)
     return FAILED
 
 
@@ -149,7 +149,7 @@ def _example_command(node: LocalNode) -> str:
     return shlex.join([*command_words, "put", "/topics/orders", '{"partitions": 3}'])
 
 
-def _report_exit(node: LocalNode) -> None:
+def _report_node_exit(node: LocalNode) -> None:
     restart_command = shlex.join([*_cli_command(), "node", "start", "--config", str(node.config_path)])
     print(
         f"node {node.number} has exited: see {node.log_path}. To restart it: {restart_command}",

@@ -40,10 +40,10 @@ def compact(
             raise typer.BadParameter(f"REVISION {revision}: the store is at revision {current_revision}")
         old_compaction_revision = store.status()["compaction_revision"]
         with ProgressBar("compacting", max(0, revision - old_compaction_revision), "revisions") as progress:
-            for batch_revision in range(old_compaction_revision + BATCH_REVISIONS, revision, BATCH_REVISIONS):
+            for batch_end_revision in range(old_compaction_revision + BATCH_REVISIONS, revision, BATCH_REVISIONS):
                 with suppress(Compacted):  # automatic compaction may run concurrently
-                    store.compact(batch_revision)
-                progress.done = batch_revision - old_compaction_revision
+                    store.compact(batch_end_revision)
+                progress.done = batch_end_revision - old_compaction_revision
             compaction_revision = store.compact(revision)
     show_result(
         settings.format(), {"compaction_revision": compaction_revision}, f"compacted to revision {compaction_revision}"

@@ -49,13 +49,15 @@ def digest(
         members = {row["node_id"]: row for row in store.members()}
         digests = collect_reports(store, members, deadline)
     index = _select_digest(digests, members)
-    rows, all_agree = _compare_reports(members, digests[index])
+    rows, all_hashes_match = _compare_member_hashes(members, digests[index])
     cells = [list(row.values()) for row in rows]
     lines = [" ".join(str(value) for value in row if value) for row in cells]
-    lines.append(f"index {index}: " + ("all states agree" if all_agree else "states differ, or hashes are missing"))
+    lines.append(
+        f"index {index}: " + ("all states agree" if all_hashes_match else "states differ, or hashes are missing")
+    )
     header = ("NODE ID", "CLIENT ADDR", "SHA256", "VERDICT")
-    show(settings.format(), {"index": index, "agree": all_agree, "nodes": rows}, header, cells, lines)
-    if not all_agree:
+    show(settings.format(), {"index": index, "agree": all_hashes_match, "nodes": rows}, header, cells, lines)
+    if not all_hashes_match:
         raise typer.Exit(FAILED)
 
 
@@ -72,7 +74,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:
         digests: dict[int, dict[int, Report]] = {_request_digest(store, deadline): {}}
-        last_report_count, quiet_since = 0, time.monotonic()
+        last_report_count, last_activity_at = 0, time.monotonic()
         while True:
             for index, reports in digests.items():
                 _, rows = store.digest_reports(index)
@@ -82,14 +84,14 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
             if progress.done == len(members) or now >= deadline:
                 return digests
             if report_count > last_report_count:
-                last_report_count, quiet_since = report_count, now
-            elif now - quiet_since >= INITIAL_RETRY_DELAY_S * 2 ** (len(digests) - 1):
+                last_report_count, last_activity_at = report_count, now
+            elif now - last_activity_at >= INITIAL_RETRY_DELAY_S * 2 ** (len(digests) - 1):
                 with suppress(*RETRYABLE_ERRORS):
                     # Another digest cannot help a member that is down.
                     reachable_ids = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
                     if not any(reports.keys() >= reachable_ids for reports in digests.values()):
                         digests.setdefault(store.digest(), {})
-                quiet_since = time.monotonic()
+                last_activity_at = time.monotonic()
             time.sleep(POLL_INTERVAL_S)
 
 
@@ -121,7 +123,7 @@ def _select_digest(digests: dict[int, dict[int, Report]], members: Members) -> i
     )
 
 
-def _compare_reports(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
+def _compare_member_hashes(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
     """Return a row for each member, and whether all states agree."""
     from danube_raft.kv.digests import compare_reports
 

@@ -19,7 +19,7 @@ from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_r
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
-PROGRESS_MIN_KEYS = 10_000
+MIN_KEYS_FOR_PROGRESS_BAR = 10_000
 """An export of fewer keys is too quick for a progress bar."""
 
 
@@ -52,18 +52,18 @@ def export(
         _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix))
 
 
-def _print_dump(records: Iterator[Record], count_keys: Callable[[], int]) -> None:
+def _print_dump(records: Iterator[Record], fetch_total_key_count: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
-    count, json_opening = 0, '{"kvs":['
+    exported_count, json_header = 0, '{"kvs":['
     progress = ProgressBar("exporting", unit="keys")
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
         for record in records:
-            sys.stdout.write(("," if count else json_opening) + compact_json(_to_etcdctl_json(record)))
-            progress.done = count = count + 1
-            if count == PROGRESS_MIN_KEYS:
-                progress.total = count_keys()
-    print_line(f'{"" if count else json_opening}],"count":{count}}}')
+            sys.stdout.write(("," if exported_count else json_header) + compact_json(_to_etcdctl_json(record)))
+            progress.done = exported_count = exported_count + 1
+            if exported_count == MIN_KEYS_FOR_PROGRESS_BAR:
+                progress.total = fetch_total_key_count()
+    print_line(f'{"" if exported_count else json_header}],"count":{exported_count}}}')
 
 
 def _to_etcdctl_json(record: Record) -> dict[str, Any]:

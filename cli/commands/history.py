@@ -71,9 +71,9 @@ def history(
             printed_count = _show_summaries(list(deque(_summarize_revisions(events), limit)), output_format)
         else:
             printed_count = _show_events(deque(events, limit) if limit else events, output_format)
-        may_be_prefix = not printed_count and not prefix and store.get(key) is None
+        should_suggest_prefix = not printed_count and not prefix and store.get(key) is None
     if not printed_count:
-        hint = "; for all keys that start with it, use --prefix" if may_be_prefix else ""
+        hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""
         print(f"no retained changes match {format_key(key)}{hint}", file=sys.stderr)
     if compaction_revisions:
         print(f"changes up to revision {compaction_revisions[0]} are compacted and not listed", file=sys.stderr)

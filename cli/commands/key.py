@@ -96,14 +96,14 @@ def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict
     keys, key_source = load_keys(None, file)
     if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
-    port_public_key, secret = keys[0]
+    server_public_key, secret = keys[0]
     if show_curve_keys:
         option_names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
         return dict(
-            zip(option_names, (_encode_z85(port_public_key), public_key(secret), _encode_z85(secret)), strict=True)
+            zip(option_names, (_encode_z85(server_public_key), public_key(secret), _encode_z85(secret)), strict=True)
         )
-    port_public_keys = [_encode_z85(access_key.port) for access_key in keys]
-    return {"file": key_source, "for": "a user", "client_port": port_public_keys, "public_key": public_key(secret)}
+    server_public_keys = [_encode_z85(access_key.port) for access_key in keys]
+    return {"file": key_source, "for": "a user", "client_port": server_public_keys, "public_key": public_key(secret)}
 
 
 @app.command("next")
@@ -219,7 +219,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
     """Write new key files that only their owner can read. Writes nothing if any of the files exists."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
-    from danube_raft.wire.credentials import to_line
+    from danube_raft.wire.credentials import encode_key_line
 
     for name in files:
         if os.path.lexists(name):
@@ -228,20 +228,20 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
         path = Path(name)
         path.touch(0o600, exist_ok=False)
         with path.open("w") as file:
-            file.write("".join(f"{to_line(key)}\n" for key in keys))
+            file.write("".join(f"{encode_key_line(key)}\n" for key in keys))
             _fsync(file)
         sync_directory(path.parent)
 
 
 def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey]) -> None:
     """Replace the keys in a file, and keep its comments, owner and mode."""
-    from danube_raft.wire.credentials import to_line
+    from danube_raft.wire.credentials import encode_key_line
 
     with path.open("r+") as file:
         comments = [text for text in file.read().splitlines() if text.startswith("#")]
         file.seek(0)
         # A single write keeps readers from seeing partial content.
-        file.write("\n".join([*comments, *map(to_line, keys), ""]))
+        file.write("\n".join([*comments, *map(encode_key_line, keys), ""]))
         file.truncate()
         _fsync(file)
 

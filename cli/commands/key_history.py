@@ -41,7 +41,7 @@ def retained_changes(
     from danube_raft.errors import Compacted, Timeout
 
     last_revision = store.revision(consistency="linearizable")
-    first_revision, has_yielded = max(from_revision, compaction_revision(store) + 1), False
+    first_revision, has_yielded_event = max(from_revision, compaction_revision(store) + 1), False
     while first_revision <= last_revision:
         try:
             with store.watch(
@@ -50,12 +50,12 @@ def retained_changes(
                 while (previous_revision := watch.revision) < last_revision:
                     for event in watch.changes(STALL_TIMEOUT_MS, up_to=last_revision):
                         if event.revision <= last_revision:
-                            has_yielded = True
+                            has_yielded_event = True
                             yield event
                     if watch.revision == previous_revision:
                         raise Timeout(f"reading the history stalled at revision {previous_revision} of {last_revision}")
         except Compacted as error:
-            if has_yielded:
+            if has_yielded_event:
                 raise
             first_revision = max(first_revision, error.details) + 1
         else:

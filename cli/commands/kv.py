@@ -267,10 +267,10 @@ def put(
         lines += [] if previous is None else [format_value(previous.raw)]
     show(settings.format(), fields, header, [row], lines)
     if value == "-" and not put_result.renewed:
-        _warn_if_empty(settings, key, data, raw, put_result.revision, is_leased=bool(ttl_ms or lease))
+        _warn_if_value_empty(settings, key, data, raw, put_result.revision, is_leased=bool(ttl_ms or lease))
 
 
-def _warn_if_empty(
+def _warn_if_value_empty(
     settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int, *, is_leased: bool
 ) -> None:
     """Warn about an empty value from stdin, which usually means that the command before the pipe has failed."""
@@ -300,13 +300,13 @@ def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -
 
 
 def _delete_prefix(store: MetadataStore, prefix: str) -> int:
-    def count_deleted() -> int:
+    def poll_deleted_key_count() -> int:
         # The total is the number of keys left at the first progress update, so a quick delete needs no extra request.
         remaining_keys = store.count(prefix, consistency="stale")
         progress.total = max(progress.total, remaining_keys)
         return progress.total - remaining_keys
 
-    with ProgressBar("deleting the remaining keys", unit="keys", count=count_deleted) as progress:
+    with ProgressBar("deleting the remaining keys", unit="keys", count=poll_deleted_key_count) as progress:
         return store.delete_prefix(prefix)
 
 
@@ -339,11 +339,11 @@ def cas(
 
     if absent and revision is not None:
         raise typer.BadParameter("use --absent or --revision, not both")
-    has_no_expected = absent or revision is not None
-    if len(values) != (1 if has_no_expected else 2):
+    omits_expected_value = absent or revision is not None
+    if len(values) != (1 if omits_expected_value else 2):
         raise typer.BadParameter(
             "expected KEY NEW with --absent or --revision"
-            if has_no_expected
+            if omits_expected_value
             else "expected KEY EXPECTED NEW, or KEY NEW with --absent or --revision"
         )
     if values.count("-") > 1:
@@ -353,14 +353,14 @@ def cas(
     expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
     with settings.store(raw=raw) as store:
         result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms)
-    _show_swap_result(key, result, settings.format())
+    _show_cas_result(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
-        _warn_if_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
+        _warn_if_value_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
 
 
-def _show_swap_result(key: str, result: SwapResult, output_format: Format) -> None:
+def _show_cas_result(key: str, result: SwapResult, output_format: Format) -> None:
     fields: dict[str, Any] = {"key": key_to_json(key), "swapped": result.swapped}
     if result.swapped:
         fields |= {"revision": result.revision, "version": result.version}

@@ -33,7 +33,7 @@ DEFAULT_TTL = "30s"
 REQUEST_TIMEOUT = "10s"
 """Long enough for a cluster to elect a new leader."""
 
-NameArgument = Annotated[
+LockNameArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the lock, such as /locks/backup.", parser=parse_text_argument)
 ]
 CommandArgument = Annotated[
@@ -47,10 +47,10 @@ WaitOption = Annotated[
     str | None,
     duration_option("Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"),
 ]
-WhoOption = Annotated[
+ShowHolderOption = Annotated[
     bool, option_without_env(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
 ]
-BreakOption = Annotated[
+ForceReleaseOption = Annotated[
     bool, option_without_env(None, "Forcibly release the lock from its current holder and exit.", "--break")
 ]
 
@@ -58,12 +58,12 @@ BreakOption = Annotated[
 @with_settings(timeout=REQUEST_TIMEOUT)
 def lock(
     settings: Settings,
-    name: NameArgument,
+    name: LockNameArgument,
     command: CommandArgument = None,
     ttl: TtlOption = DEFAULT_TTL,
     wait: WaitOption = None,
-    who: WhoOption = False,
-    break_: BreakOption = False,
+    who: ShowHolderOption = False,
+    break_: ForceReleaseOption = False,
 ) -> None:
     """Run a command while holding a distributed lock.
 
@@ -77,7 +77,7 @@ def lock(
     In the command's environment, DANUBE_RAFT_LOCK_KEY is the holder's key, and DANUBE_RAFT_LOCK_TOKEN is a fencing
     token: the create_revision of that key. A transaction that compares the token has no effect once the lock is lost.
     """
-    _run_or_show_holder(settings, name, command, ttl, wait, who, break_, None)
+    _dispatch_lock_command(settings, name, command, ttl, wait, who, break_, None)
 
 
 @with_settings(timeout=REQUEST_TIMEOUT)
@@ -94,8 +94,8 @@ def elect(
     ] = None,
     ttl: TtlOption = DEFAULT_TTL,
     wait: WaitOption = None,
-    who: WhoOption = False,
-    break_: BreakOption = False,
+    who: ShowHolderOption = False,
+    break_: ForceReleaseOption = False,
 ) -> None:
     """Campaign in an election and run a command as leader.
 
@@ -105,23 +105,23 @@ def elect(
 
     An election is a lock with a value. See `danube-raft lock --help` for signals and the fencing token.
     """
-    _run_or_show_holder(settings, name, command, ttl, wait, who, break_, value)
+    _dispatch_lock_command(settings, name, command, ttl, wait, who, break_, value)
 
 
-def _run_or_show_holder(
+def _dispatch_lock_command(
     settings: Settings,
     name: str,
     command: list[str] | None,
     ttl: str,
     wait: str | None,
     should_show_holder: bool,
-    should_break: bool,
+    should_force_release: bool,
     value: str | None,
 ) -> None:
-    if should_show_holder + should_break + bool(command) != 1:
+    if should_show_holder + should_force_release + bool(command) != 1:
         raise typer.BadParameter("expected one of: `-- COMMAND`, --who, --break")
     if not command:
-        _show_holder(settings, name, should_break)
+        _show_holder(settings, name, should_force_release)
         return
     if not hasattr(os, "fork"):
         fail(
@@ -133,31 +133,31 @@ def _run_or_show_holder(
     import asyncio
     import socket
 
-    from .lock_runner import run_while_held
+    from .lock_runner import run_command_under_lock
 
     encoded_value = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
     ttl_ms = parse_duration_ms("--ttl", ttl)
     wait_ms = None if wait is None else 0 if wait == "0" else parse_duration_ms("--wait", wait)
     store = settings.async_store()
-    raise typer.Exit(asyncio.run(run_while_held(store, command, name, encoded_value, ttl_ms, wait_ms)))
+    raise typer.Exit(asyncio.run(run_command_under_lock(store, command, name, encoded_value, ttl_ms, wait_ms)))
 
 
-def _show_holder(settings: Settings, name: str, should_break: bool) -> None:
-    """Show the holder of the lock. With `should_break`, also delete the holder's key."""
+def _show_holder(settings: Settings, name: str, should_force_release: bool) -> None:
+    """Show the holder of the lock. With `should_force_release`, also delete the holder's key."""
     from danube_raft.client.record import sort_lock_queue
 
     with settings.store() as store:
         queue = sort_lock_queue(name, store.get_prefix(f"{name}/", consistency="linearizable"))
         if not queue:
             fail(f"lock {name!r} is not held", NOT_FOUND)
-        if should_break:
+        if should_force_release:
             store.delete(queue[0].key)
-    _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_break)
+    _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_force_release)
 
 
 def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:
     created_at = time.localtime(holder.created_at_ms / 1_000)
-    since_text = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
+    held_since_text = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
     holder_value = value_to_json(holder.raw)
     fields: dict[str, Any] = {
         "holder": holder_value,
@@ -169,6 +169,10 @@ def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, w
     text = escape_controls(holder_value) if isinstance(holder_value, str) else format_value(holder.raw)
     if holder_value in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.key.rpartition('/')[2]}"
-    summary = f"released the lock held by {text} since {since_text}" if was_released else f"{text}\tsince {since_text}"
-    row = (text, since_text, holder.key, holder.create_revision, waiter_count)
+    summary = (
+        f"released the lock held by {text} since {held_since_text}"
+        if was_released
+        else f"{text}\tsince {held_since_text}"
+    )
+    row = (text, held_since_text, holder.key, holder.create_revision, waiter_count)
     show(output_format, fields, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [summary])

@@ -37,7 +37,7 @@ POLL_INTERVAL_S = 0.02
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-async def run_while_held(
+async def run_command_under_lock(
     store: AsyncMetadataStore,
     command: Sequence[str],
     name: str,

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(name="members", rich_markup_mode=None)
 
-CHANGE_TIMEOUT = "10m"
+MEMBERSHIP_CHANGE_TIMEOUT = "10m"
 """Long, because a new node must first receive all data."""
 REQUEST_TIMEOUT_MS = 5_000
 """A command fails if no node responds for this long, regardless of the timeout of the change."""
@@ -72,7 +72,7 @@ def members(
 
 
 @app.command()
-@with_settings(timeout=CHANGE_TIMEOUT)
+@with_settings(timeout=MEMBERSHIP_CHANGE_TIMEOUT)
 def add(
     settings: Settings,
     address: Annotated[
@@ -95,7 +95,7 @@ def add(
 
     Waits until the node has caught up. Without --learner, the node becomes a voter, even if it is already a learner.
     """
-    _run_change(
+    _run_membership_change(
         settings,
         "is a {kind} now",
         lambda store, **wait: store.add_member(address, learner=learner, replace=replaces, **wait),
@@ -103,28 +103,28 @@ def add(
 
 
 @app.command()
-@with_settings(timeout=CHANGE_TIMEOUT)
+@with_settings(timeout=MEMBERSHIP_CHANGE_TIMEOUT)
 def promote(settings: Settings, node: NodeArgument) -> None:
     """Promote a learner to a voter."""
-    _run_change(settings, "is a voter now", lambda store, **wait: store.promote_member(node, **wait))
+    _run_membership_change(settings, "is a voter now", lambda store, **wait: store.promote_member(node, **wait))
 
 
 @app.command()
-@with_settings(timeout=CHANGE_TIMEOUT)
+@with_settings(timeout=MEMBERSHIP_CHANGE_TIMEOUT)
 def demote(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
     """Demote a voter to a learner."""
-    _run_change(settings, "is a learner now", lambda store, **wait: store.demote_member(node, force, **wait))
+    _run_membership_change(settings, "is a learner now", lambda store, **wait: store.demote_member(node, force, **wait))
 
 
 @app.command()
-@with_settings(timeout=CHANGE_TIMEOUT)
+@with_settings(timeout=MEMBERSHIP_CHANGE_TIMEOUT)
 def remove(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
     """Remove a member permanently."""
-    _run_change(settings, "was removed", lambda store, **wait: store.remove_member(node, force, **wait))
+    _run_membership_change(settings, "was removed", lambda store, **wait: store.remove_member(node, force, **wait))
 
 
 @app.command()
-@with_settings(timeout=CHANGE_TIMEOUT)
+@with_settings(timeout=MEMBERSHIP_CHANGE_TIMEOUT)
 def transfer(
     settings: Settings,
     node: Annotated[
@@ -136,10 +136,12 @@ def transfer(
     ] = None,
 ) -> None:
     """Transfer leadership to another voter."""
-    _run_change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
+    _run_membership_change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
-def _run_change(settings: Settings, outcome_template: str, request_change: Callable[..., MemberChangeProgress]) -> None:
+def _run_membership_change(
+    settings: Settings, outcome_template: str, request_change: Callable[..., MemberChangeProgress]
+) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
     `outcome_template` is the end of that line, and may contain format fields of the response.
@@ -177,7 +179,7 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
 
     def print_progress(response: MemberChangeProgress) -> None:
         nonlocal last_reason
-        text = _describe_wait(response)
+        text = _describe_change_progress(response)
         if is_terminal:
             write(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}")
         elif response["waiting"] != last_reason:
@@ -191,7 +193,7 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
             write("\r\x1b[K")
 
 
-def _describe_wait(response: MemberChangeProgress) -> str:
+def _describe_change_progress(response: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
     parts, remaining_entries, remaining_bytes = (
         [f"{_format_node(response)}: {response['waiting']}"],

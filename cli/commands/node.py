@@ -267,7 +267,7 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, code_name
 
     statuses: dict[int, EndpointStatus] = {}
-    first_response = threading.Event()
+    first_response_event = threading.Event()
 
     def query_status(index: int, endpoint: str) -> None:
         try:
@@ -277,21 +277,24 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
             message = f"no response ({message})" if isinstance(error, NoConnection | Timeout) else message
             statuses[index] = {"endpoint": endpoint, "error": message}
         finally:
-            first_response.set()
+            first_response_event.set()
 
     # Daemon threads let Ctrl-C exit without waiting for them.
     threads = [threading.Thread(target=query_status, args=arguments, daemon=True) for arguments in enumerate(endpoints)]
     for thread in threads:
         thread.start()
-    first_response.wait()
+    first_response_event.wait()
     deadline = time.monotonic() + FAST_RESPONSE_WINDOW_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    fast_indexes = [index for index in range(len(endpoints)) if index in statuses]
-    yield [statuses[index] for index in fast_indexes]
+    early_responder_indexes = [index for index in range(len(endpoints)) if index in statuses]
+    yield [statuses[index] for index in early_responder_indexes]
     for thread in threads:
         thread.join()
-    yield [statuses[index] for index in [*fast_indexes, *(index for index in statuses if index not in fast_indexes)]]
+    yield [
+        statuses[index]
+        for index in [*early_responder_indexes, *(index for index in statuses if index not in early_responder_indexes)]
+    ]
 
 
 @app.command()
@@ -329,10 +332,10 @@ def verify(
         for part, state, detail in rows
     ]
     lines.append(verdicts.get(verify_exit_code, "damaged: see above"))
-    parts_json = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
+    component_results_json = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
     show(
         settings.format(),
-        {"sound": verify_exit_code == 0, "parts": parts_json},
+        {"sound": verify_exit_code == 0, "parts": component_results_json},
         ("PART", "STATE", "DETAILS"),
         rows,
         lines,

@@ -61,12 +61,12 @@ def save(
     from .stream import is_stdout, staged_output
 
     wait_ms = parse_duration_ms("--wait", wait)
-    output_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
+    stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
     with staged_output(file) as path:
         endpoint, meta = _save_with_failover(settings, path, wait_ms)
     fields = meta._asdict() | {"file": str(file), "endpoint": endpoint, "sha256": meta.sha256.hex()}
     field_names = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
-    with output_redirect:
+    with stdout_redirect:
         show_fields({key: fields[key] for key in field_names}, settings.format())
 
 
@@ -108,10 +108,10 @@ def status(settings: Settings, file: SnapshotArgument) -> None:
     `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower
     bound.
     """
-    from danube_raft.offline.saved_snapshot import load_any
+    from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
     with snapshot_path(file) as path, ProgressBar("checking the snapshot", 100) as progress:
-        snapshot = load_any(path, on_progress=progress.set_done)
+        snapshot = load_native_or_etcd_snapshot(path, on_progress=progress.set_completed_count)
     for text in (*snapshot.warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
         warn(escape_controls(text))
     fields, output_format = snapshot.summary(), settings.format()

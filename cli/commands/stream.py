@@ -42,7 +42,7 @@ def staged_output(file: Path) -> Iterator[Path]:
 
     Raises DiskFailed.
     """
-    with _convert_write_errors(file):
+    with _os_errors_as_disk_failed(file):
         stream = _open_output_stream(file)
     if stream is None:
         yield Path(os.path.realpath(file))
@@ -51,7 +51,7 @@ def staged_output(file: Path) -> Iterator[Path]:
         with TemporaryDirectory(prefix="danube-raft-") as temp_dir:
             path = Path(temp_dir, "snapshot")
             yield path
-            with _convert_write_errors(file), stream, path.open("rb") as content:
+            with _os_errors_as_disk_failed(file), stream, path.open("rb") as content:
                 shutil.copyfileobj(content, stream)
     finally:
         stream.close()
@@ -77,7 +77,7 @@ def _open_output_stream(file: Path) -> IO[bytes] | None:
 
 
 @contextmanager
-def _convert_write_errors(file: Path) -> Iterator[None]:
+def _os_errors_as_disk_failed(file: Path) -> Iterator[None]:
     """Convert OSError to DiskFailed. This includes a broken pipe, because the snapshot was not delivered."""
     from danube_raft.storage.files import disk_error
 

@@ -111,8 +111,8 @@ def _build_txn(document: Any, location: str) -> Txn:
     if not isinstance(document, dict) or not document.keys() <= {"compare", "then", "else"}:
         raise typer.BadParameter(f'expected one object with "compare", "then" and "else" {location}')
     conditions: list[Condition] = []
-    for item_conditions in _parse_items(document, "compare", _parse_conditions):
-        conditions += item_conditions
+    for parsed_conditions in _parse_items(document, "compare", _parse_conditions):
+        conditions += parsed_conditions
     return Txn(
         tuple(conditions),
         tuple(_parse_items(document, "then", _parse_step)),

@@ -147,7 +147,7 @@ def add(
     from danube_raft.errors import InvalidArgument
 
     if password or no_key:
-        _add_without_key(settings, name, password, read or [], write or [], admin)
+        _add_user_without_access_key(settings, name, password, read or [], write or [], admin)
         return
 
     def create_user(store: MetadataStore) -> None:
@@ -160,21 +160,21 @@ def add(
     _add_key(settings, name, name, f"{name}.key", create_user)
 
 
-def _add_without_key(
+def _add_user_without_access_key(
     settings: Settings, name: str, has_password: bool, read_paths: list[str], write_paths: list[str], admin: bool
 ) -> None:
-    from danube_raft.wire.client import check_call
+    from danube_raft.wire.client import validate_before_sending
     from danube_raft.wire.user_operations import UserSetOp
 
-    has_paths = bool(read_paths or write_paths or admin)
-    if has_paths:
+    has_permissions = bool(read_paths or write_paths or admin)
+    if has_permissions:
         # A bad path must not leave a user behind.
         op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
-        check_call(op.declaration.name, op.to_wire())
+        validate_before_sending(op.declaration.name, op.to_wire())
     password = _read_password(name) if has_password else None
     with settings.store() as store:
         store.create_user(name, password)
-        if has_paths:
+        if has_permissions:
             store.set_user(name, read_paths, write_paths, admin=admin)
     print_line(f"added user {escape_controls(name)}")
 
@@ -318,7 +318,7 @@ def enable_copies(settings: Settings) -> None:
 
 
 def _add_key(
-    settings: Settings, user_name: str, key_owner: str, path: str, before_registration: Callable[[MetadataStore], None]
+    settings: Settings, user_name: str, key_owner: str, path: str, prepare_user: Callable[[MetadataStore], None]
 ) -> None:
     """Generate an access key, write it to a file, and register its public key.
 
@@ -343,7 +343,7 @@ def _add_key(
     create_key_files({path: [UserKey(caller_key.port, secret) for caller_key in caller_keys]})
     try:
         with settings.store() as store:
-            before_registration(store)
+            prepare_user(store)
             store.add_user_key(user_name, key_owner, public_key(secret))
     except Rejected:
         Path(path).unlink()

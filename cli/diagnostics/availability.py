@@ -14,9 +14,9 @@ from collections.abc import Iterator
 
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, fault_reasons, missing_member_reasons
 
-from .data_loss import find_history_conflicts
+from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
-from .survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, SurveyedNode
+from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 FSYNC_STUCK_MS = 5_000
 """A voter whose fsync has taken this long does not count towards the quorum."""
@@ -36,13 +36,13 @@ _PROBE_DIAGNOSES = {
         "check its processes (state T or D in `ps`) and its log; with authentication enabled, check its cluster key",
     ),
     UNREACHABLE: ("its host is down or unreachable", "check the host, the network and the firewall"),
-    UNRESOLVED: ("its hostname cannot be resolved", "check the spelling and this host's DNS settings"),
+    DNS_LOOKUP_FAILED: ("its hostname cannot be resolved", "check the spelling and this host's DNS settings"),
 }
-_ADDRESS_FAULTS = {
+_ADDRESS_ERROR_BY_PROBE_RESULT = {
     CONNECTION_REFUSED: "nothing listens at its advertised client address",
     PORT_OPEN: "its advertised client address accepts connections without responding",
     UNREACHABLE: "its advertised client address is unreachable from this host",
-    UNRESOLVED: "its advertised client address cannot be resolved on this host",
+    DNS_LOOKUP_FAILED: "its advertised client address cannot be resolved on this host",
 }
 
 
@@ -52,7 +52,7 @@ def _is_down(node: SurveyedNode) -> bool:
 
 
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
-    if node.member.get("node_id") in find_history_conflicts(survey):
+    if node.member.get("node_id") in find_log_conflicts(survey):
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
     is_reachable_by_leader = node.member.get("reachable")
     if not node.client_port_probe:
@@ -61,7 +61,7 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         )
     cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
     if is_reachable_by_leader:
-        cause = f"it participates in Raft, but {_ADDRESS_FAULTS[node.client_port_probe]}"
+        cause = f"it participates in Raft, but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.client_port_probe]}"
         advice = (
             f"{advice}; {_ADVERTISE_ADVICE}"
             if node.client_port_probe == PORT_OPEN
@@ -119,14 +119,15 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
             "check the network from that node to the leader",
         )
     yield from (_reason_to_finding(node, reason) for reason in fault_reasons(status))
-    if etcd_reason := node.diagnostics.get("etcd_unready"):
-        finding = _reason_to_finding(node, etcd_reason)
+    if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
+        finding = _reason_to_finding(node, etcd_unready_reason)
         yield finding._replace(advice=finding.advice or "check its log; the node retries automatically")
     if node.advertised_port_probe not in ("", PORT_OPEN):
         # An address that this host cannot reach is normal behind a tunnel or outside a container network.
         yield Finding(
             WARNING if node.advertised_port_probe == CONNECTION_REFUSED else NOTE,
-            f"the node at {node.endpoint} advertises {node.name}, but {_ADDRESS_FAULTS[node.advertised_port_probe]}",
+            f"the node at {node.endpoint} advertises {node.name}, "
+            f"but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.advertised_port_probe]}",
             f"unless you connect through a tunnel, {_ADVERTISE_ADVICE}",
         )
 
@@ -156,10 +157,12 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     return False if _is_down(node) else None
 
 
-def _diagnose_quorum_loss(survey: Survey, health_text: str, unknown_count: int, is_quorum_possible: bool) -> Finding:
+def _diagnose_quorum_loss(
+    survey: Survey, health_text: str, unknown_voter_count: int, is_quorum_possible: bool
+) -> Finding:
     """Report that too few voters are known to be healthy.
 
-    `is_quorum_possible` means that the `unknown_count` voters could complete a quorum.
+    `is_quorum_possible` means that the `unknown_voter_count` voters could complete a quorum.
     """
     advice = (
         "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
@@ -167,16 +170,16 @@ def _diagnose_quorum_loss(survey: Survey, health_text: str, unknown_count: int, 
     )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
-    unknown_text = f"the state of {unknown_count} more is unknown"
+    unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"
     if survey.leader_name:
         return Finding(
             WARNING,
-            f"{health_text}; {unknown_text}, but {survey.leader_name} is the leader",
+            f"{health_text}; {unknown_voters_text}, but {survey.leader_name} is the leader",
             "run `danube-raft doctor` on the leader's host",
         )
     return Finding(
         PROBLEM,
-        f"{health_text}: writes from this host fail; {unknown_text}",
+        f"{health_text}: writes from this host fail; {unknown_voters_text}",
         f"run `danube-raft doctor` on their hosts, because they may have a quorum. If not, {advice}",
     )
 
@@ -188,12 +191,12 @@ def check_quorum(survey: Survey) -> list[Finding]:
         return []
     voter_count, healthy_count, unknown_count = len(voter_health), voter_health.count(True), voter_health.count(None)
     quorum = voter_count // 2 + 1
-    spare_voters, health_text = (
+    tolerable_failure_count, health_text = (
         healthy_count - quorum,
         f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})",
     )
-    if spare_voters < 0:
-        return [_diagnose_quorum_loss(survey, health_text, unknown_count, spare_voters + unknown_count >= 0)]
+    if tolerable_failure_count < 0:
+        return [_diagnose_quorum_loss(survey, health_text, unknown_count, tolerable_failure_count + unknown_count >= 0)]
     if not survey.leader_name:
         text = f"{healthy_count} of {voter_count} voters respond but have no leader: the cluster cannot accept writes"
         return [
@@ -203,13 +206,16 @@ def check_quorum(survey: Survey) -> list[Finding]:
                 "if no election succeeds within seconds, check the network between their Raft ports",
             )
         ]
-    if spare_voters:
-        text = f"{health_text}: the cluster tolerates {spare_voters} {'failure' if spare_voters == 1 else 'failures'}"
+    if tolerable_failure_count:
+        text = (
+            f"{health_text}: the cluster tolerates {tolerable_failure_count} "
+            f"{'failure' if tolerable_failure_count == 1 else 'failures'}"
+        )
     else:
         text = f"{health_text}: {'one more' if healthy_count < voter_count else 'any'} failure stops writes"
     if healthy_count < voter_count:
         return [Finding(WARNING, text, "bring the other voters back before you stop any node")]
-    if not spare_voters or voter_count % 2 == 0:
+    if not tolerable_failure_count or voter_count % 2 == 0:
         advice = (
             f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft "
             "members add`"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from danube_raft.config import MIB
 from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
-from danube_raft.wire.codec import read_as
+from danube_raft.wire.codec import as_named_tuple
 
 from ..output import format_bytes, format_duration
 from .availability import check_nodes, check_quorum
@@ -40,16 +40,16 @@ MIN_FREE_MEMORY_BYTES = 100 * MIB
 """Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
 
 
-class _Thresholds(NamedTuple):
+class _LatencyThresholds(NamedTuple):
     """The latencies above which a check reports a warning and a problem."""
 
     warning_ms: int
     problem_ms: int
 
 
-FSYNC_THRESHOLDS = _Thresholds(warning_ms=25, problem_ms=100)
-WRITE_THRESHOLDS = _Thresholds(warning_ms=100, problem_ms=500)
-ROUND_TRIP_THRESHOLDS = _Thresholds(warning_ms=50, problem_ms=250)
+FSYNC_THRESHOLDS = _LatencyThresholds(warning_ms=25, problem_ms=100)
+WRITE_THRESHOLDS = _LatencyThresholds(warning_ms=100, problem_ms=500)
+ROUND_TRIP_THRESHOLDS = _LatencyThresholds(warning_ms=50, problem_ms=250)
 
 
 class _LatencySample(NamedTuple):
@@ -98,7 +98,7 @@ class CheckResult(NamedTuple):
     step: str
 
 
-def _severity_level(latency_ms: float, thresholds: _Thresholds) -> str:
+def _severity_level(latency_ms: float, thresholds: _LatencyThresholds) -> str:
     return PROBLEM if latency_ms > thresholds.problem_ms else WARNING if latency_ms > thresholds.warning_ms else OK
 
 
@@ -114,8 +114,10 @@ def check_learners(survey: Survey) -> list[Finding]:
     findings = []
     for node in survey.nodes:
         if node.member.get("kind") == "learner":
-            change_times_ms = [change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]]
-            age_ms = time.time() * 1_000 - change_times_ms[-1] if change_times_ms else None
+            member_change_times_ms = [
+                change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]
+            ]
+            age_ms = time.time() * 1_000 - member_change_times_ms[-1] if member_change_times_ms else None
             age_text = "" if age_ms is None else f" for {format_duration(age_ms)}"
             address = node.member["raft_addr"]
             findings.append(Finding(
@@ -134,10 +136,10 @@ def check_lag(survey: Survey) -> list[Finding]:
         for node in survey.responding_nodes
         if (lag_entries := node.member.get("lag_entries")) is not None
     ]
-    for node, lag_count in lags:
+    for node, entries_behind_leader in lags:
         unapplied_entries = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
-        if lag_count > MAX_LAG_ENTRIES:
-            text = f"{node.name} lags the leader by {lag_count:,} entries"
+        if entries_behind_leader > MAX_LAG_ENTRIES:
+            text = f"{node.name} lags the leader by {entries_behind_leader:,} entries"
             findings.append(Finding(WARNING, text, "if the lag does not shrink, check its disk and its network"))
         elif unapplied_entries > MAX_LAG_ENTRIES:
             findings.append(
@@ -163,13 +165,13 @@ def _recent_latency(samples: Sequence[_LatencySample]) -> _Latency | None:
     return _Latency(mean_ms, max(sample.max_ms for sample in recent_samples))
 
 
-def check_disk(survey: Survey) -> list[Finding]:
+def check_fsync_latency(survey: Survey) -> list[Finding]:
     """Check fsync latency, because every write waits for an fsync on a quorum."""
     findings, mean_latencies_ms = [], []
     advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in _nodes_with_diagnostics(survey):
         pending_fsync_ms = node.diagnostics["sync_waits_ms"]
-        latency = _recent_latency([read_as(_LatencySample, tuple(row)) for row in node.diagnostics["syncs"]])
+        latency = _recent_latency([as_named_tuple(_LatencySample, tuple(row)) for row in node.diagnostics["syncs"]])
         if pending_fsync_ms > FSYNC_STALL_MS:
             findings.append(
                 Finding(
@@ -213,11 +215,11 @@ def check_round_trips(survey: Survey) -> list[Finding]:
     )
 
 
-def check_writes(survey: Survey) -> list[Finding]:
+def check_write_latency(survey: Survey) -> list[Finding]:
     """Check the write latency that clients experience."""
     findings, requests_per_s = [], 0.0
     for node in _nodes_with_diagnostics(survey):
-        samples = [read_as(_RequestSample, tuple(row)) for row in node.diagnostics["requests"]]
+        samples = [as_named_tuple(_RequestSample, tuple(row)) for row in node.diagnostics["requests"]]
         if len(samples) > 1:
             previous_sample, latest_sample = samples[-2:]
             requests_per_s += 1_000 * latest_sample.requests / max(1, previous_sample.age_ms - latest_sample.age_ms)
@@ -247,7 +249,7 @@ def check_writes(survey: Survey) -> list[Finding]:
 # ---------------------------------------------------------------- hosts
 
 
-def check_space(survey: Survey) -> list[Finding]:
+def check_storage_quota(survey: Survey) -> list[Finding]:
     """Warn before the store reaches its quota. The `nodes` check reports a store or disk that is already full."""
     statuses = [node.status for node in survey.responding_nodes if node.status.get("disk_free_bytes") is not None]
     if not statuses or any(status["low_space"] or status["read_only"] or status["full"] for status in statuses):
@@ -293,7 +295,7 @@ def check_memory(survey: Survey) -> list[Finding]:
     )
 
 
-def check_descriptors(survey: Survey) -> list[Finding]:
+def check_file_descriptors(survey: Survey) -> list[Finding]:
     """Check file descriptor use. A node accepts connections up to half of its descriptor limit."""
     findings = []
     for node in _nodes_with_diagnostics(survey):
@@ -326,8 +328,8 @@ def check_clocks(survey: Survey) -> list[Finding]:
         return []
     earliest_clock, latest_clock = min(clocks), max(clocks)
     skew_ms = latest_clock.offset_ms - earliest_clock.offset_ms
-    uncertainty_ms = (earliest_clock.round_trip_ms + latest_clock.round_trip_ms) / 2
-    if skew_ms - uncertainty_ms > MAX_CLOCK_SKEW_MS:
+    skew_error_margin_ms = (earliest_clock.round_trip_ms + latest_clock.round_trip_ms) / 2
+    if skew_ms - skew_error_margin_ms > MAX_CLOCK_SKEW_MS:
         text = (
             f"the clock of {latest_clock.node_name} is {format_duration(skew_ms)} ahead of {earliest_clock.node_name}"
         )
@@ -338,7 +340,7 @@ def check_clocks(survey: Survey) -> list[Finding]:
                 "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
             )
         ]
-    return [Finding(OK, f"clock skew is below {format_duration(skew_ms + uncertainty_ms + 1)}")]
+    return [Finding(OK, f"clock skew is below {format_duration(skew_ms + skew_error_margin_ms + 1)}")]
 
 
 def check_versions(survey: Survey) -> list[Finding]:
@@ -352,11 +354,12 @@ def check_versions(survey: Survey) -> list[Finding]:
     feature_level = max((node.status.get("feature_level", 1) for node in survey.responding_nodes), default=0)
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
-        blocking_keys_text = "the key /danube-raft/hold-feature-level"
+        upgrade_blocking_keys_text = "the key /danube-raft/hold-feature-level"
         if feature_level == 1:
-            blocking_keys_text += " or a key below /danube-raft/counters/"
+            upgrade_blocking_keys_text += " or a key below /danube-raft/counters/"
         advice = (
-            f"the level rises automatically once all members are upgraded, unless {blocking_keys_text} exists; a "
+            "the level rises automatically once all members are upgraded, "
+            f"unless {upgrade_blocking_keys_text} exists; a "
             "downgrade is then impossible"
         )
         return [Finding(NOTE, text, advice)]
@@ -415,13 +418,13 @@ def check_restarts(survey: Survey) -> list[Finding]:
                 f"{node.name} has restarted a process {restart_count_text}, most recently "
                 f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
             )
-            is_killed = "SIGKILL" in diagnostics["restart_reason"]
+            was_sigkilled = "SIGKILL" in diagnostics["restart_reason"]
             findings.append(
                 Finding(
                     WARNING,
                     text,
                     "unless an operator killed the process, check `dmesg` for an out-of-memory kill"
-                    if is_killed
+                    if was_sigkilled
                     else "check its log",
                 )
             )
@@ -432,7 +435,7 @@ def check_restarts(survey: Survey) -> list[Finding]:
     )
 
 
-def check_jobs(survey: Survey) -> list[Finding]:
+def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
     """Snapshots and digests whose forked process has failed recently."""
     return [
         Finding(
@@ -452,10 +455,10 @@ def check_jobs(survey: Survey) -> list[Finding]:
 def check_digests(survey: Survey) -> list[Finding]:
     """Report whether the last digest comparison found diverged replicas."""
     statuses = [node.status for node in survey.responding_nodes if node.status.get("digest_index")]
-    differences = {status["digest_difference"] for status in statuses} - {""}
+    divergence_messages = {status["digest_difference"] for status in statuses} - {""}
     findings = [
         Finding(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
-        for text in sorted(differences)
+        for text in sorted(divergence_messages)
     ]
     return findings_or_ok(findings, "the last digest comparison found no divergence") if statuses else []
 
@@ -556,14 +559,14 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "nodes": check_nodes,
     "elections": check_elections,
     "restarts": check_restarts,
-    "jobs": check_jobs,
+    "jobs": check_snapshot_and_digest_jobs,
     "lag": check_lag,
-    "disk": check_disk,
+    "disk": check_fsync_latency,
     "round trips": check_round_trips,
-    "writes": check_writes,
-    "space": check_space,
+    "writes": check_write_latency,
+    "space": check_storage_quota,
     "memory": check_memory,
-    "descriptors": check_descriptors,
+    "descriptors": check_file_descriptors,
     "clocks": check_clocks,
     "versions": check_versions,
     "learners": check_learners,

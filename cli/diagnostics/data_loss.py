@@ -31,20 +31,20 @@ _LOST_ACK_ADVICE = (
 )
 
 
-def find_history_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
+def find_log_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
     """Return, by the ID of each member that has another history, the reporting node's name and the entry index."""
     # A member that serves clients again has passed the history check of a later leader.
-    serving_ids = {node.status["node_id"] for node in survey.responding_nodes if node.status.get("serves")}
+    serving_node_ids = {node.status["node_id"] for node in survey.responding_nodes if node.status.get("serves")}
     return {
         node_id: (node.name, index)
         for node in survey.responding_nodes
         for _, node_id, index in node.diagnostics.get("history_conflicts", ())
-        if node_id not in serving_ids
+        if node_id not in serving_node_ids
     }
 
 
 def _conflict_findings(survey: Survey) -> list[Finding]:
-    conflicts = find_history_conflicts(survey)
+    conflicts = find_log_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.nodes if node.member.get("kind") == "voter"}
     recovery_advice = (
         _ADVICE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _ADVICE_WITHOUT_QUORUM

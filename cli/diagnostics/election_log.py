@@ -17,7 +17,7 @@ class ElectionEvent(NamedTuple):
     text: str
 
 
-def _use_client_addresses(text: str, node: SurveyedNode, survey: Survey) -> str:
+def _substitute_client_addresses(text: str, node: SurveyedNode, survey: Survey) -> str:
     """Replace Raft addresses and "this node" in an event with client addresses, which identify nodes elsewhere."""
     for peer in survey.nodes:
         if peer.member:
@@ -30,14 +30,14 @@ def merge_election_events(survey: Survey) -> list[ElectionEvent]:
 
     Uses the winner's record, or else the record of the first node that noticed the election.
     """
-    preferred_events: dict[tuple[int, str, str], tuple[bool, ElectionEvent]] = {}
+    deduplicated_events: dict[tuple[int, str, str], tuple[bool, ElectionEvent]] = {}
     for node in survey.nodes:
         for age_ms, term, event, text in node.diagnostics.get("elections", ()):
             if event != "found":
                 election_event = ElectionEvent(
-                    age_ms, node.name, term, event, _use_client_addresses(text, node, survey)
+                    age_ms, node.name, term, event, _substitute_client_addresses(text, node, survey)
                 )
                 dedup_key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                candidate = text.startswith("this node"), election_event
-                preferred_events[dedup_key] = max(candidate, preferred_events.get(dedup_key, candidate))
-    return sorted(election_event for _, election_event in preferred_events.values())
+                ranked_event = text.startswith("this node"), election_event
+                deduplicated_events[dedup_key] = max(ranked_event, deduplicated_events.get(dedup_key, ranked_event))
+    return sorted(election_event for _, election_event in deduplicated_events.values())

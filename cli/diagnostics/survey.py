@@ -27,7 +27,7 @@ R = TypeVar("R")
 PROBE_TIMEOUT_S = 0.5
 """Timeout of the TCP connection probe that is sent to an unresponsive node."""
 
-CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED = "refuses", "hangs", "unreachable", "unresolved"
+CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED = "refuses", "hangs", "unreachable", "unresolved"
 
 
 @dataclass
@@ -42,12 +42,12 @@ class SurveyedNode:
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
     client_port_probe: str = ""
-    """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or UNRESOLVED."""
+    """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
     raft_port_probe: str = ""
     """For a member whose client port refuses connections: the result of probing its Raft port."""
     advertised_port_probe: str = ""
     """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
-    is_foreign: bool = False
+    is_in_other_cluster: bool = False
     """Whether the node's cluster ID differs from the most common cluster ID in the survey."""
     round_trip_ms: float = 0.0
     clock_offset_ms: float | None = None
@@ -108,7 +108,7 @@ def _probe_port(endpoint: str) -> str:
     except ConnectionRefusedError:
         return CONNECTION_REFUSED
     except (socket.gaierror, UnicodeError):
-        return UNRESOLVED
+        return DNS_LOOKUP_FAILED
     except (OSError, ValueError):
         return UNREACHABLE
     return PORT_OPEN
@@ -122,7 +122,7 @@ def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
         node.advertised_port_probe = _probe_port(node.name)
 
 
-def _mark_foreign_nodes(nodes: list[SurveyedNode]) -> None:
+def _mark_nodes_of_other_clusters(nodes: list[SurveyedNode]) -> None:
     """Mark nodes outside the most common cluster ID as not serving."""
     cluster_id_counts = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
     for node in nodes:
@@ -132,7 +132,7 @@ def _mark_foreign_nodes(nodes: list[SurveyedNode]) -> None:
             node.error = (
                 f"it belongs to cluster {cluster_id}, but the other nodes belong to cluster {majority_cluster_id}"
             )
-            node.status, node.diagnostics, node.clock_offset_ms, node.is_foreign = {}, {}, None, True
+            node.status, node.diagnostics, node.clock_offset_ms, node.is_in_other_cluster = {}, {}, None, True
 
 
 class Surveyor:
@@ -149,7 +149,7 @@ class Surveyor:
         nodes_by_endpoint = self._query_new_endpoints(
             [*self._endpoints, *(row["client_addr"] for row in self._members)], {}
         )
-        _mark_foreign_nodes(list(nodes_by_endpoint.values()))
+        _mark_nodes_of_other_clusters(list(nodes_by_endpoint.values()))
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
             return Survey(list(nodes_by_endpoint.values()))
@@ -176,7 +176,11 @@ class Surveyor:
         member_endpoints = {node.endpoint for node in nodes}
         survey = Survey(
             nodes
-            + [node for node in nodes_by_endpoint.values() if node.is_foreign and node.endpoint not in member_endpoints]
+            + [
+                node
+                for node in nodes_by_endpoint.values()
+                if node.is_in_other_cluster and node.endpoint not in member_endpoints
+            ]
         )
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):

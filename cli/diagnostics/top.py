@@ -68,14 +68,14 @@ class SortColumn(StrEnum):
 
 def _sort_key(row: dict[str, Any], sort_column: SortColumn) -> tuple[float, float, int]:
     bytes_per_s = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
-    primary_value = (
+    sort_column_value = (
         bytes_per_s
         if sort_column is SortColumn.BYTES
         else row["watches"]
         if sort_column is SortColumn.WATCHES
         else row[f"{sort_column}_per_s"]
     )
-    return primary_value, bytes_per_s, row["watches"]
+    return sort_column_value, bytes_per_s, row["watches"]
 
 
 def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn = SortColumn.REQUESTS) -> ClusterLoad:
@@ -121,8 +121,8 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     return {
         "window_ms": max(usage["window_ms"] for usage in usages.values()),
         "missing": [name for name in responses if name not in usages],
-        "clients": _sum_by_group(clients, sort_column),
-        "prefixes": _sum_by_group(prefixes, sort_column),
+        "clients": _sum_rates_by_group(clients, sort_column),
+        "prefixes": _sum_rates_by_group(prefixes, sort_column),
         "slowest": sorted(slowest_requests, key=lambda request: -request["took_ms"]),
     }
 
@@ -132,24 +132,24 @@ def _to_rates(counts: UsageCounts, usage: NodeUsage) -> dict[str, float]:
     return {f"{name}_per_s": counts[name] / window_s for name in RATE_FIELDS} | {"watches": counts["watches"]}
 
 
-def _sum_by_group(
+def _sum_rates_by_group(
     samples: Iterable[tuple[Mapping[str, object], dict[str, float], int | None]], sort_column: SortColumn
 ) -> list[dict[str, Any]]:
     """Sum (group, rates, port) rows by group. A prefix has no port; a client gets its busiest connection's port."""
     rows: dict[tuple[object, ...], dict[str, Any]] = {}
-    port_weights_by_group: dict[tuple[object, ...], Counter[int]] = {}
+    port_loads_by_group: dict[tuple[object, ...], Counter[int]] = {}
     for group, rates, port in samples:
         group_key = tuple(group.values())
         row = rows.setdefault(group_key, {**group, **dict.fromkeys(rates, 0)})
         row.update({name: row[name] + rate for name, rate in rates.items()})
         if port is not None:
-            port_weights = port_weights_by_group.setdefault(group_key, Counter())
+            load_by_client_port = port_loads_by_group.setdefault(group_key, Counter())
             if port:
-                port_weights[port] += round(1_000 * _sort_key(rates, sort_column)[0])
-    for group_key, port_weights in port_weights_by_group.items():
+                load_by_client_port[port] += round(1_000 * _sort_key(rates, sort_column)[0])
+    for group_key, load_by_client_port in port_loads_by_group.items():
         rows[group_key] |= {
-            "connections": len(port_weights),
-            "port": port_weights.most_common(1)[0][0] if port_weights else 0,
+            "connections": len(load_by_client_port),
+            "port": load_by_client_port.most_common(1)[0][0] if load_by_client_port else 0,
         }
     return sorted(rows.values(), key=lambda row: _sort_key(row, sort_column), reverse=True)
 

@@ -14,17 +14,18 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
     nodes = [node for node in survey.responding_nodes if "user_copies" in node.diagnostics]
     if not nodes:
         return []
-    most_current_node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
-    copy_count, other_key_count = (
-        most_current_node.diagnostics["user_copies"],
-        most_current_node.diagnostics["other_users_keys"],
+    most_up_to_date_node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
+    user_copy_count, application_key_count = (
+        most_up_to_date_node.diagnostics["user_copies"],
+        most_up_to_date_node.diagnostics["other_users_keys"],
     )
-    if not (copy_count and other_key_count):
+    if not (user_copy_count and application_key_count):
         return []
     text = (
-        f"/users/ is shared by copies of user records ({copy_count:,}) and an application's keys ({other_key_count:,})"
+        f"/users/ is shared by copies of user records ({user_copy_count:,}) and "
+        f"an application's keys ({application_key_count:,})"
     )
     advice = "unless clients of release 0.1.0 list the users, run `danube-raft user copies disable`"
-    if most_current_node.status.get("feature_level", 1) < DISABLE_COPIES_FEATURE_LEVEL:
+    if most_up_to_date_node.status.get("feature_level", 1) < DISABLE_COPIES_FEATURE_LEVEL:
         advice += f" once the cluster has reached feature level {DISABLE_COPIES_FEATURE_LEVEL}"
     return [Finding(NOTE, text, advice)]

@@ -131,14 +131,14 @@ def _print_summary(dump: Dump, written_count: int, output_format: Format) -> Non
         "missing": dump.missing_key_count,
         "refused": rejected,
     }
-    explanations = {
+    message_templates = {
         "without_lease_ttl": "skipped, because they had a lease: {}; --lease-ttl imports them",
         "locks": "skipped, because they are lock holders or waiters: {}",
         "users": "skipped, because they are users: {}; add them with `danube-raft user add`",
         "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
     }
     lines = [f"imported: {fields['imported']}"]
-    lines += [text.format(fields[name]) for name, text in explanations.items() if fields[name]]
+    lines += [text.format(fields[name]) for name, text in message_templates.items() if fields[name]]
     lines += [f"refused {escape_controls(key)}: {reason}" for key, reason in rejected.items()]
     row = [*list(fields.values())[:-1], len(rejected)]
     show(output_format, fields, column_headers(fields), [row], lines)
@@ -153,19 +153,19 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
     from danube_raft.wire.byte_key import to_key
     from danube_raft.wire.limits import MAX_LEASES_PER_COMMAND
 
-    from .revision_order import ordering_group, recreate_in_order, split_into_batches
+    from .revision_order import ordering_group, plan_order_preserving_writes, split_into_batches
 
-    def count_written(*_: object) -> None:
+    def on_key_written(*_: object) -> None:
         progress.done += 1
 
     def raise_error(_: object, error: DanubeRaftError) -> NoReturn:
         raise error
 
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
-    store.put_many(unordered_puts, on_result=count_written, on_error=raise_error)
+    store.put_many(unordered_puts, on_result=on_key_written, on_error=raise_error)
     new_lease_ids: dict[int, int] = {}
     renewed_at = time.monotonic()
-    for batch in split_into_batches(recreate_in_order(filter(ordering_group, entries))):
+    for batch in split_into_batches(plan_order_preserving_writes(filter(ordering_group, entries))):
         if new_lease_ids and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
             renewed_at, lease_ids = time.monotonic(), list(new_lease_ids.values())
             for offset in range(0, len(lease_ids), MAX_LEASES_PER_COMMAND):

@@ -31,14 +31,16 @@ async def _advance_counters_async(settings: Settings, counters: dict[str, int]) 
     from danube_raft.wire.limits import MAX_IDS_PER_ALLOCATION
 
     async with settings.async_store() as store:
-        for name, target_id in counters.items():
+        for name, target_counter_value in counters.items():
             record = await store.get(COUNTERS_PREFIX + name, consistency="linearizable")
-            current_id = 0 if record is None else int(record.raw or 0)
-            while current_id < target_id:
-                batch_end = min(target_id, current_id + REQUESTS_IN_FLIGHT * MAX_IDS_PER_ALLOCATION)
-                block_sizes = [
+            current_counter_value = 0 if record is None else int(record.raw or 0)
+            while current_counter_value < target_counter_value:
+                batch_end = min(
+                    target_counter_value, current_counter_value + REQUESTS_IN_FLIGHT * MAX_IDS_PER_ALLOCATION
+                )
+                id_block_sizes = [
                     min(MAX_IDS_PER_ALLOCATION, batch_end - block_start)
-                    for block_start in range(current_id, batch_end, MAX_IDS_PER_ALLOCATION)
+                    for block_start in range(current_counter_value, batch_end, MAX_IDS_PER_ALLOCATION)
                 ]
-                await asyncio.gather(*(store.allocate_monotonic_id(name, block_size) for block_size in block_sizes))
-                current_id = batch_end
+                await asyncio.gather(*(store.allocate_monotonic_id(name, block_size) for block_size in id_block_sizes))
+                current_counter_value = batch_end

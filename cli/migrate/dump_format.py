@@ -50,7 +50,12 @@ class Dump:
 
     def classify_entry(self, entry: KeyChange) -> None:
         """Classify one key."""
-        from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
+        from danube_raft.wire.arguments import (
+            COUNTER_MARKER_KEYS_PREFIX,
+            COUNTERS_PREFIX,
+            LEGACY_USERS_PREFIX,
+            USERS_PREFIX,
+        )
         from danube_raft.wire.byte_key import to_key
 
         key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
@@ -58,9 +63,9 @@ class Dump:
             self._add_entry(key, entry)
         elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE_PATTERN.fullmatch(value):
             self._add_counter(key, value)
-        elif key.startswith(USERS_PREFIX) or (key.startswith(USER_COPIES_PREFIX) and is_user_record(value)):
-            self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(USER_COPIES_PREFIX))
-        elif key.startswith(COUNTER_MARKS_PREFIX):
+        elif key.startswith(USERS_PREFIX) or (key.startswith(LEGACY_USERS_PREFIX) and is_user_record(value)):
+            self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(LEGACY_USERS_PREFIX))
+        elif key.startswith(COUNTER_MARKER_KEYS_PREFIX):
             return
         elif lease and key.endswith(f"/{lease}"):
             self.lock_key_count += 1

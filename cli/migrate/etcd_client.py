@@ -65,7 +65,7 @@ class EtcdClient:
         while True:
             server_index, token = self._server_index, None
             try:
-                token = self._valid_token(server_index)
+                token = self._get_token_or_log_in(server_index)
                 return self._call(server_index, method, fields, token)
             except EtcdRequestError as error:
                 if is_token_error(error) and not self._credentials["name"]:
@@ -94,7 +94,7 @@ class EtcdClient:
         for transport in self._grpc_transports.values():
             transport.close()
 
-    def _valid_token(self, server_index: int) -> str:
+    def _get_token_or_log_in(self, server_index: int) -> str:
         with self._login_lock:
             token = self._token
             if token is None:
@@ -110,17 +110,17 @@ class EtcdClient:
     def _call(self, server_index: int, method: EtcdMethod, request: Message, token: str) -> Message:
         if grpc_transport := self._grpc_transports.get(server_index):
             try:
-                return self._single_response(server_index, list(grpc_transport.exchange(method, request, token)))
+                return self._expect_single_response(server_index, list(grpc_transport.exchange(method, request, token)))
             except GrpcUnsupported:
                 pass
         gateway = Gateway(self.servers[server_index], self._timeout_s)
-        response = self._single_response(server_index, list(gateway.exchange(method, request, token)))
+        response = self._expect_single_response(server_index, list(gateway.exchange(method, request, token)))
         if grpc_transport:
             self._grpc_transports.pop(server_index, None)
             grpc_transport.close()
         return response
 
-    def _single_response(self, server_index: int, responses: list[Message]) -> Message:
+    def _expect_single_response(self, server_index: int, responses: list[Message]) -> Message:
         if len(responses) != 1:
             raise EtcdRequestError(f"{self.servers[server_index]} sent {len(responses)} responses to one request")
         return responses[0]

@@ -17,7 +17,7 @@ from danube_raft.wire.limits import MAX_TXN_STEPS
 from ..output import format_key
 from .dump_format import rejection_reason
 from .import_record import RECORD_PREFIX, ImportRecord
-from .revision_order import KeyChange, ordering_group, recreate_in_order, split_into_batches
+from .revision_order import KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -59,43 +59,43 @@ class KeyCopy:
         The changes after the revision must follow.
         """
         self._start_revision = self._store.revision(consistency="linearizable")
-        self.keys, self.rejected, self.leases.has_lost_lease = set(), {}, False
+        self.keys, self.rejected, self.leases.has_lease_expired_locally = set(), {}, False
         self._progress.start_phase("copying", unit="leases")
-        self.leases.synchronize(self._progress.set_done)
+        self.leases.synchronize(self._progress.set_completed_count)
         self._progress.start_phase("copying", unit="keys")
         ordered_changes: list[KeyChange] = []
         for page in self._source.pages():
             # The watch creates newer keys, in order.
-            existing_changes = [change for change in page if change.create_revision <= revision]
-            ordered_changes += filter(ordering_group, existing_changes)
-            self._write_changes([change for change in existing_changes if not ordering_group(change)])
+            keys_existing_at_revision = [change for change in page if change.create_revision <= revision]
+            ordered_changes += filter(ordering_group, keys_existing_at_revision)
+            self._write_changes([change for change in keys_existing_at_revision if not ordering_group(change)])
         self.keys.update(change.key for change in ordered_changes)
         self._delete_stale_keys()
-        self._write_changes(recreate_in_order(ordered_changes))
+        self._write_changes(plan_order_preserving_writes(ordered_changes))
         self.revision = revision
 
     def apply(self, changes: list[KeyChange]) -> None:
         """Write the changes that a watch has delivered."""
-        expanded_changes = []
+        changes_to_write = []
         for change in changes:
             if change.key in self._preexisting_keys and change.value is not None:
                 self._preexisting_keys.discard(change.key)
                 if ordering_group(change):
                     # The existing key would keep its create_revision, and with it a position in the queue.
                     self.keys.add(change.key)
-                    expanded_changes.append(KeyChange(change.key, None))
-            expanded_changes.append(change)
-        self._write_changes(expanded_changes)
+                    changes_to_write.append(KeyChange(change.key, None))
+            changes_to_write.append(change)
+        self._write_changes(changes_to_write)
 
     def is_intact(self) -> bool:
         """Whether every copied key is still as the import wrote it."""
         if self._import_record.covers(self._start_revision + 1, self._store.revision(consistency="linearizable")):
             return True
         self._progress.start_phase("verifying")
-        intact_flags = (
+        is_unmodified_per_key = (
             key_bytes(record.key) in self.keys and self._is_imported(record) for record in self._list_local_keys()
         )
-        return sum(intact_flags) == len(self.keys)
+        return sum(is_unmodified_per_key) == len(self.keys)
 
     def count_local_only_keys(self) -> int:
         """The number of keys in this cluster that are not from etcd."""
@@ -120,7 +120,7 @@ class KeyCopy:
                 continue
             is_imported = self._is_imported(record)
             if is_imported and record.lease:
-                self.leases.obsolete_leases.add(record.lease)
+                self.leases.revocation_candidates.add(record.lease)
             if key in self.keys:
                 continue
             if is_imported:
@@ -146,7 +146,7 @@ class KeyCopy:
         try:
             self._import_record.commit([_to_txn_step(change) for change in writable_changes])
         except LeaseNotFound:
-            self.leases.has_lost_lease = True
+            self.leases.has_lease_expired_locally = True
             self.leases.renew()
         except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
             if len(batch) > 1:

@@ -13,7 +13,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, Message, Server
 
-MAX_QUOTED_CHARS = 200
+MAX_ERROR_EXCERPT_CHARS = 200
 """Characters of a response that is not JSON, in an error."""
 GRPC_ADVICE = "the import needs gRPC: install danube-raft[etcd] and connect to etcd directly"
 
@@ -59,7 +59,7 @@ class Gateway:
             message = None
         if not isinstance(message, dict):
             raise EtcdRequestError(
-                self._explain_invalid_response(data[:MAX_QUOTED_CHARS].decode(errors="replace").strip(), status)
+                self._explain_invalid_response(data[:MAX_ERROR_EXCERPT_CHARS].decode(errors="replace").strip(), status)
             )
         error = message.get("error")
         if isinstance(error, dict):
@@ -69,7 +69,7 @@ class Gateway:
             raise EtcdRequestError(message.get("message") or str(error), message["code"])
         result: Message = message.get("result", message)
         if not result.keys() & {"header", "events"}:
-            raise EtcdRequestError(self._explain_invalid_response(str(message)[:MAX_QUOTED_CHARS], status))
+            raise EtcdRequestError(self._explain_invalid_response(str(message)[:MAX_ERROR_EXCERPT_CHARS], status))
         return result
 
     def _explain_invalid_response(self, text: str, status: int) -> str:

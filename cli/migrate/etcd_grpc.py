@@ -61,8 +61,8 @@ class GrpcTransport:
         except (OSError, H2Error, DecodeError) as error:
             self.close()
             failure = self._server.connection_error(error)
-            rules_out_fallback = connection.is_http2 or "ALERT" in str(error)
-            raise failure if rules_out_fallback else GrpcUnsupported(str(failure)) from None
+            is_http2_or_tls_alert = connection.is_http2 or "ALERT" in str(error)
+            raise failure if is_http2_or_tls_alert else GrpcUnsupported(str(failure)) from None
         finally:
             if is_reusable:
                 self._idle_connections.append(connection)

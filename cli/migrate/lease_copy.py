@@ -38,9 +38,9 @@ class LeaseCopy:
         """The TTL of each copied lease."""
         self.rejected: dict[int, str] = {}
         """Why this cluster rejected a lease."""
-        self.has_lost_lease = False
+        self.has_lease_expired_locally = False
         """Whether a lease has expired here, with its keys, because the import or the cluster was stalled."""
-        self.obsolete_leases: set[int] = set()
+        self.revocation_candidates: set[int] = set()
         """Leases to revoke if etcd does not have them, once their keys are deleted."""
         self._stopped = Event()
         self._renewal_thread = Thread(target=self._renewal_loop, daemon=True)
@@ -83,8 +83,8 @@ class LeaseCopy:
         """Copy all leases of etcd, also those without keys, and revoke the copies of expired leases."""
         etcd_leases = self._source.leases()
         self.grant(etcd_leases, on_progress)
-        expired_leases = (set(self.ttl_ms) | self.obsolete_leases) - etcd_leases
-        self.obsolete_leases = set()
+        expired_leases = (set(self.ttl_ms) | self.revocation_candidates) - etcd_leases
+        self.revocation_candidates = set()
         list(self._thread_pool.map(self._revoke, expired_leases))
 
     def _revoke(self, lease: int) -> None:
@@ -94,7 +94,7 @@ class LeaseCopy:
         self.ttl_ms.pop(lease, None)
         with suppress(LeaseNotFound, PermissionDenied):
             if self._store.lease_time_to_live(lease).keys:
-                self.obsolete_leases.add(lease)
+                self.revocation_candidates.add(lease)
             else:
                 self._store.lease_revoke(lease)
 
@@ -107,7 +107,7 @@ class LeaseCopy:
             except LeaseNotFound as error:
                 for lease in error.details:
                     if self.ttl_ms.pop(lease, None):
-                        self.has_lost_lease = True
+                        self.has_lease_expired_locally = True
 
     def _renewal_loop(self) -> None:
         renewed_at = time.monotonic()

@@ -130,7 +130,7 @@ class EtcdFollower:
         """Whether all keys have to be read before changes can be applied."""
         self._leases_synced_at = time.monotonic()
 
-    def complete_copy(self) -> None:
+    def catch_up_and_verify(self) -> None:
         """Catch up, verify the copy, and renew its leases. Raises EtcdRequestError if repeated attempts fail."""
         key_copy = self._key_copy
         for attempts_left in reversed(range(MAX_COPY_ATTEMPTS)):
@@ -144,25 +144,25 @@ class EtcdFollower:
                 continue
             is_intact = key_copy.is_intact()
             key_copy.leases.renew()
-            if is_intact and not key_copy.leases.has_lost_lease:
+            if is_intact and not key_copy.leases.has_lease_expired_locally:
                 return
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
                 raise EtcdRequestError(
                     f"the copy is incomplete after {MAX_COPY_ATTEMPTS} attempts: copied leases expired in this cluster "
                     "before the import could renew them"
-                    if key_copy.leases.has_lost_lease
+                    if key_copy.leases.has_lease_expired_locally
                     else "the copy differs from etcd because another client changed copied keys in this cluster. "
                     "Those changes were kept; running the import again would overwrite them"
                 )
-            if key_copy.leases.has_lost_lease:
+            if key_copy.leases.has_lease_expired_locally:
                 warn("copied leases expired in this cluster before the import could renew them; copying all keys again")
 
     def catch_up(self, min_duration_s: float) -> bool:
         """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
         key_copy = self._key_copy
         try:
-            if self._needs_full_copy or key_copy.leases.has_lost_lease:
+            if self._needs_full_copy or key_copy.leases.has_lease_expired_locally:
                 self._needs_full_copy = True
                 self.close()
                 revision = self._source.revision()
@@ -176,12 +176,12 @@ class EtcdFollower:
             self.close()
             self._needs_full_copy |= not isinstance(error, EtcdRequestError) or error.code == COMPACTED
             raise
-        return not key_copy.leases.has_lost_lease
+        return not key_copy.leases.has_lease_expired_locally
 
-    def _apply_changes(self, target_revision: int, run_until: float) -> None:
+    def _apply_changes(self, target_revision: int, earliest_stop_time: float) -> None:
         key_copy = self._key_copy
         stall_deadline = time.monotonic() + STALL_TIMEOUT_S
-        while key_copy.revision < target_revision or time.monotonic() < run_until:
+        while key_copy.revision < target_revision or time.monotonic() < earliest_stop_time:
             self._watch = self._watch or WatchThread(self._source, key_copy.revision + 1)
             if events := self._watch.drain(POLL_INTERVAL_S):
                 key_copy.apply(events.changes)
@@ -252,14 +252,14 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
         report = ImportReport(key_copy, user_copy, settings.format())
         with closing(EtcdFollower(source, key_copy)) as follower:
             with progress:
-                follower.complete_copy()
+                follower.catch_up_and_verify()
                 user_copy.synchronize()
             if follow:
-                with _catch_first_interrupt() as interrupts:
+                with _catch_first_interrupt() as caught_signals:
                     report.show("in step with etcd", "press Ctrl-C to copy the remaining changes and exit")
-                    _follow_until_interrupt(follower, key_copy, report, interrupts)
+                    _follow_until_interrupt(follower, key_copy, report, caught_signals)
                     with ProgressBar("copying the last changes"):
-                        follower.complete_copy()
+                        follower.catch_up_and_verify()
                         user_copy.synchronize()
         local_only_count = key_copy.count_local_only_keys()
     rejected_count = len(key_copy.rejected)
@@ -269,20 +269,24 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
 
 
 def _follow_until_interrupt(
-    follower: EtcdFollower, key_copy: KeyCopy, report: ImportReport, interrupts: list[int]
+    follower: EtcdFollower, key_copy: KeyCopy, report: ImportReport, caught_signals: list[int]
 ) -> None:
     """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
     reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
-    while not interrupts:
+    while not caught_signals:
         try:
-            is_complete = follower.catch_up(POLL_INTERVAL_S)
+            is_copy_complete = follower.catch_up(POLL_INTERVAL_S)
         except (EtcdRequestError, *_TRANSIENT_ERRORS) as error:
             if str(error) != last_error:
                 last_error = str(error)
                 warn(f"{last_error}; retrying")
             time.sleep(POLL_INTERVAL_S)
             continue
-        if is_complete and key_copy.revision > reported_revision and time.monotonic() > reported_at + REPORT_INTERVAL_S:
+        if (
+            is_copy_complete
+            and key_copy.revision > reported_revision
+            and time.monotonic() > reported_at + REPORT_INTERVAL_S
+        ):
             reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
             report.show("in step with etcd")
 

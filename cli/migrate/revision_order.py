@@ -51,7 +51,7 @@ def ordering_group(change: KeyChange) -> tuple[str, int] | None:
     return ("lease", change.lease) if change.lease else None
 
 
-def recreate_in_order(ordered_keys: Iterable[KeyChange]) -> list[KeyChange]:
+def plan_order_preserving_writes(ordered_keys: Iterable[KeyChange]) -> list[KeyChange]:
     """The changes that recreate these keys in the order of both their revisions.
 
     An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no

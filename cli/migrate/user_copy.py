@@ -122,14 +122,14 @@ class UserCopy:
         }
         local_users = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
         copied_roles = self._reconcile("role", roles, local_roles, self._written_roles, self._change_role)
-        usable_roles = {ROOT, *copied_roles}
-        desired_users = {name: user_roles & usable_roles for name, user_roles in users.items()}
+        grantable_roles = {ROOT, *copied_roles}
+        desired_users = {name: user_roles & grantable_roles for name, user_roles in users.items()}
         for name, user_roles in users.items():
             # A user who already has the kept role keeps it.
             desired_users[name] |= user_roles & local_users.get(name, frozenset())
-            if withheld_roles := ", ".join(sorted(user_roles - desired_users[name])):
+            if skipped_role_names := ", ".join(sorted(user_roles - desired_users[name])):
                 self._skip_reasons[f"roles of user {name}"] = (
-                    f"{withheld_roles} would grant different permissions than in etcd"
+                    f"{skipped_role_names} would grant different permissions than in etcd"
                 )
         copied_users = self._reconcile("user", desired_users, local_users, self._written_users, self._change_user)
         current_users = store.users()
@@ -146,20 +146,20 @@ class UserCopy:
         kind: str,
         desired_grants: Mapping[str, frozenset[T]],
         local_grants: Mapping[str, frozenset[T]],
-        written_grants: dict[str, frozenset[T]],
+        previously_imported_grants: dict[str, frozenset[T]],
         apply_change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
     ) -> list[str]:
         """Make the users or the roles here equal to etcd's where that is allowed.
 
         Returns the names that are equal now.
         """
-        matching_names = []
-        for name in sorted(desired_grants.keys() | written_grants.keys()):
+        synchronized_names = []
+        for name in sorted(desired_grants.keys() | previously_imported_grants.keys()):
             old_grants, new_grants = local_grants.get(name), desired_grants.get(name, frozenset())
             if old_grants is None and name not in desired_grants:
                 continue
             if old_grants != new_grants:
-                if old_grants not in (None, written_grants.get(name)):
+                if old_grants not in (None, previously_imported_grants.get(name)):
                     self._skip_reasons[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
                     continue
                 try:
@@ -167,14 +167,14 @@ class UserCopy:
                 except InvalidArgument as error:
                     self._skip_reasons[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
                     continue
-                written_grants[name] = new_grants
+                previously_imported_grants[name] = new_grants
             if name in desired_grants:
-                matching_names.append(name)
+                synchronized_names.append(name)
             else:
                 self._skip_reasons[f"removal of {kind} {name}"] = (
                     "it remains in this cluster, without the grants that the import had added"
                 )
-        return matching_names
+        return synchronized_names
 
     def _change_role(
         self, name: str, old_permissions: frozenset[Permission] | None, new_permissions: frozenset[Permission]

@@ -44,13 +44,13 @@ class Checkpoint:
             return None
         content, checksum = memoryview(data)[:-_CHECKSUM_BYTES], sha256(_CHECKSUM_PREFIX)
         checksum.update(content)
-        is_legacy = checksum.digest() != data[-_CHECKSUM_BYTES:]
-        if is_legacy and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
+        is_legacy_format = checksum.digest() != data[-_CHECKSUM_BYTES:]
+        if is_legacy_format and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
             warn(f"ignoring the checkpoint {self.path}: checksum mismatch")
             return None
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(content)
-        return [KeyVersion(*fields) for fields in unpacker], is_legacy
+        return [KeyVersion(*fields) for fields in unpacker], is_legacy_format
 
     def save(self, versions: list[KeyVersion]) -> None:
         """Write the checkpoint. A failure is only a warning, because the restore works without it."""

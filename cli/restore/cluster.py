@@ -26,7 +26,7 @@ from danube_raft.errors import (
     PermissionDenied,
     RequestTooLarge,
 )
-from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.revision_order import is_queue_item
@@ -59,7 +59,7 @@ class RestoreTally:
         return len(self.conflicting_keys) + len(self.rejected_keys)
 
 
-def record_to_version(record: Record, is_counter: bool = False) -> KeyVersion:
+def record_to_key_version(record: Record, is_counter: bool = False) -> KeyVersion:
     """The fields of a record that a restore needs."""
     return KeyVersion(key_bytes(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
 
@@ -79,14 +79,14 @@ class RestoreScope:
         No key is marked as a counter, because a counter of this cluster still exists and has not moved back.
         """
         if self.exact:
-            return map(record_to_version, self._read_exact_key(revision))
+            return map(record_to_key_version, self._read_exact_key(revision))
         pages = self.store.pages(self.prefix, revision=revision, consistency="linearizable")
-        return map(record_to_version, chain.from_iterable(pages))
+        return map(record_to_key_version, chain.from_iterable(pages))
 
     def current_versions(self) -> Iterator[KeyVersion]:
         """Yield the current keys."""
         for record in self._read_exact_key(None) if self.exact else self._read_prefix():
-            yield record_to_version(record, self._is_counter(record))
+            yield record_to_key_version(record, self._is_counter(record))
 
     def _read_exact_key(self, revision: int | None) -> Iterator[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
@@ -106,7 +106,7 @@ class RestoreScope:
             return False
         try:
             return (
-                self.store.get(COUNTER_MARKS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :])
+                self.store.get(COUNTER_MARKER_KEYS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :])
                 is not None
             )
         except PermissionDenied:
@@ -130,7 +130,7 @@ class RestoreScope:
 
 def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_progress: Callable[[int], None]) -> None:
     """Write the changes of `plan`, and keep `tally` up to date. `on_progress` receives the number of processed keys."""
-    groups = list(_split_into_groups(plan.changes))
+    groups = list(_split_into_unordered_batches(plan.changes))
     tally.unconfirmed_changes.extend(chain.from_iterable(groups))
 
     def on_result(_: Txn, is_written: Outcome) -> None:
@@ -151,10 +151,12 @@ def write_plan(scope: RestoreScope, plan: RestorePlan, tally: RestoreTally, on_p
         on_progress(len(plan.changes) - len(tally.unconfirmed_changes))
 
     for group in groups:
-        scope.store.txn_many(map(partial(_guarded_txn, scope), group), on_result=on_result, on_error=on_error)
+        scope.store.txn_many(
+            map(partial(_build_compare_and_swap_txn, scope), group), on_result=on_result, on_error=on_error
+        )
 
 
-def _split_into_groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
+def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
     """Split the changes into groups that may be applied in any order.
 
     The items of a queue come last, in their original order.
@@ -169,7 +171,7 @@ def _split_into_groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
     yield from ([change] for _, change in sorted(queue_items))
 
 
-def _guarded_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
+def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
     key, target, current = Key(to_key(change.key)), change.target, change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:

@@ -58,12 +58,12 @@ def explain_revision_errors(revision: int | None) -> Iterator[None]:
 class Backup:
     """A verified backup file, read at its last revision or at an earlier revision that it retains.
 
-    Raises typer.BadParameter if the file is missing or lacks the revision, and the errors of `load_any` if it is
-    corrupt.
+    Raises typer.BadParameter if the file is missing or lacks the revision, and the errors of
+    `load_native_or_etcd_snapshot` if it is corrupt.
     """
 
     def __init__(self, file: Path, revision: int | None) -> None:
-        from danube_raft.offline.saved_snapshot import load_any
+        from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
         with stream.staged_input(file) as path, ProgressBar("reading the backup", 100) as progress:
             with path.open("rb") as content:
@@ -72,10 +72,10 @@ class Backup:
                         f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft "
                         "import`"
                     )
-            snapshot = load_any(path, progress.set_done)
+            snapshot = load_native_or_etcd_snapshot(path, progress.set_completed_count)
         for text in (*snapshot.warnings, *(f"not read from the backup: {reason}" for reason in snapshot.unsupported)):
             warn(text)
-        self._machine = snapshot.machine
+        self._state_machine = snapshot.machine
         history = snapshot.machine.history
         self.cluster_id = snapshot.meta.cluster_id
         """0 if etcd wrote the file."""
@@ -95,21 +95,21 @@ class Backup:
         from danube_raft.kv.reserved import client_view
         from danube_raft.wire.byte_key import key_bytes, prefix_range, to_key
 
-        history = self._machine.history
+        history = self._state_machine.history
         for key in history.retained_keys(*prefix_range(to_key(key_bytes(prefix)))):
             if (record := history.record_at(key, self.revision)) is not None:
                 yield Record(*client_view(history, record))  # type: ignore[arg-type]  # a key may be binary
 
     def is_counter(self, key: str | bytes) -> bool:
         """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""
-        from danube_raft.kv.reserved import reserved_keys_at
+        from danube_raft.kv.reserved import reserved_keys_for_level
         from danube_raft.wire.arguments import COUNTERS_PREFIX
         from danube_raft.wire.records import CREATE_REVISION
 
-        history = self._machine.history
+        history = self._state_machine.history
         return (
             isinstance(key, str)
             and key.startswith(COUNTERS_PREFIX)
-            and reserved_keys_at(self._machine.feature_level).covers(history, key)
+            and reserved_keys_for_level(self._state_machine.feature_level).covers(history, key)
             and history.records[key][CREATE_REVISION] <= self.revision
         )

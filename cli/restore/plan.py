@@ -18,14 +18,14 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_LEASE_ID
 
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user_record, rejection_reason
 
 _COUNTERS_PREFIX, _COUNTER_MARKS_PREFIX, _USERS_PREFIX, _USER_COPIES_PREFIX = (
-    prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
+    prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX, USERS_PREFIX, LEGACY_USERS_PREFIX)
 )
 
 
@@ -153,7 +153,7 @@ def build_plan(
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)
         elif (target is not None and target.is_counter) or (current is not None and current.is_counter):
-            _plan_counter(plan, change)
+            _plan_counter_restore(plan, change)
         elif reason := _skip_reason(change, lease_rule):
             plan.skip(reason, key)
         else:
@@ -177,7 +177,7 @@ def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterab
             target, current = next(target_iterator, None), next(current_iterator, None)
 
 
-def _plan_counter(plan: RestorePlan, change: KeyRestore) -> None:
+def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
     key, target, current = change
     if (
         target is None

@@ -19,38 +19,40 @@ MAX_LISTED_KEYS = 10
 MAX_VALUE_WIDTH = 40
 
 
-def plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, list_all_keys: bool) -> Iterator[str]:
+def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, list_all_keys: bool) -> Iterator[str]:
     """List the changes and the skipped keys, then their totals, then what prevents an undo."""
     limit = None if list_all_keys else MAX_LISTED_KEYS
     changes_by_action = _group_by_action(plan)
     for action, changes in changes_by_action.items():
-        yield from map(_change_line, changes[:limit])
-        yield from _overflow_line(len(changes), limit, f"to {action}")
+        yield from map(_format_key_change, changes[:limit])
+        yield from _format_omitted_count(len(changes), limit, f"to {action}")
     for name, value in list(plan.counters.items())[:limit]:
         yield f"advance the counter {format_key(name)} to {value}"
-    yield from _overflow_line(len(plan.counters), limit, "to advance")
+    yield from _format_omitted_count(len(plan.counters), limit, "to advance")
     for reason, keys in plan.skipped.items():
         yield f"skip {_format_key_count(len(keys))}, because {reason}:"
         yield from (f"  {_format_raw_key(key)}" for key in keys[:limit])
-        yield from _overflow_line(len(keys), limit, "to skip")
+        yield from _format_omitted_count(len(keys), limit, "to skip")
     totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in changes_by_action.items())
     yield f"{totals}, {plan.unchanged_count:,} unchanged, {_count_skipped(plan):,} skipped"
     for reason_text in undo_obstacles:
         yield f"warning: this restore cannot be fully undone, because {reason_text}"
 
 
-def plan_fields(plan: RestorePlan, undo_obstacles: list[UndoObstacle]) -> dict[str, Any]:
+def plan_to_json(plan: RestorePlan, undo_obstacles: list[UndoObstacle]) -> dict[str, Any]:
     """The result of `--dry-run` as JSON."""
     keys_by_action = {
         action.value: [_raw_key_to_json(change.key) for change in changes]
         for action, changes in _group_by_action(plan).items()
     }
     return (
-        keys_by_action | _common_fields(plan) | {"undo_limits": [obstacle.name.lower() for obstacle in undo_obstacles]}
+        keys_by_action
+        | _common_json_fields(plan)
+        | {"undo_limits": [obstacle.name.lower() for obstacle in undo_obstacles]}
     )
 
 
-def result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
+def format_result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     """List every previewed change that was not applied, then the totals."""
     if tally.conflicting_keys:
         yield f"skipped {_format_key_count(len(tally.conflicting_keys))} that changed after the preview:"
@@ -66,25 +68,25 @@ def result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     yield f"restored: {totals}, {len(skipped_keys):,} skipped{counters_text}"
 
 
-def interruption_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
+def format_interrupted_restore(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     """List the previewed changes that were not applied, or may not have been, when the restore stopped early."""
     keys = [*tally.conflicting_keys, *tally.rejected_keys, *(change.key for change in tally.unconfirmed_changes)]
     keys += [(COUNTERS_PREFIX + name).encode() for name in plan.counters]
     yield f"{_format_key_count(len(keys))} may not have been restored:"
     yield from (f"  {_format_raw_key(key)}" for key in keys[:MAX_LISTED_KEYS])
-    yield from _overflow_line(len(keys), MAX_LISTED_KEYS, "to restore")
+    yield from _format_omitted_count(len(keys), MAX_LISTED_KEYS, "to restore")
 
 
-def result_fields(plan: RestorePlan, tally: RestoreTally) -> dict[str, Any]:
+def restore_result_to_json(plan: RestorePlan, tally: RestoreTally) -> dict[str, Any]:
     """The result of a restore as JSON."""
     counts = {f"{action}d": count for action, count in tally.applied_counts.items()}
     conflicts = list(map(_raw_key_to_json, tally.conflicting_keys))
     rejected = [{"key": _raw_key_to_json(key), "reason": message} for key, message in tally.rejected_keys.items()]
     outcome = {"conflicts": conflicts, "rejected": rejected, "start_revision": tally.start_revision}
-    return counts | outcome | _common_fields(plan)
+    return counts | outcome | _common_json_fields(plan)
 
 
-def _common_fields(plan: RestorePlan) -> dict[str, Any]:
+def _common_json_fields(plan: RestorePlan) -> dict[str, Any]:
     skipped = {reason.name.lower(): list(map(_raw_key_to_json, keys)) for reason, keys in plan.skipped.items()}
     return {"counters": plan.counters, "unchanged": plan.unchanged_count, "skipped": skipped}
 
@@ -96,7 +98,7 @@ def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]
     return changes
 
 
-def _change_line(change: KeyRestore) -> str:
+def _format_key_change(change: KeyRestore) -> str:
     values_text = " -> ".join(
         _format_version(version) for version in (change.current, change.target) if version is not None
     )
@@ -108,7 +110,7 @@ def _format_version(version: KeyVersion) -> str:
     return f"{text} (lease {version.lease})" if version.lease else text
 
 
-def _overflow_line(count: int, limit: int | None, description: str) -> Iterator[str]:
+def _format_omitted_count(count: int, limit: int | None, description: str) -> Iterator[str]:
     if limit is not None and count > limit:
         yield f"... and {count - limit:,} more {description} (--dry-run lists all keys)"
 

@@ -21,7 +21,7 @@ from ..output import Format, fail, format_key, print_line, show_json, warn, warn
 from ..progress import ProgressBar
 from . import preview
 from .checkpoint import Checkpoint
-from .cluster import RestoreScope, RestoreTally, record_to_version, write_plan
+from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from .past_state import Backup, explain_revision_errors
 from .plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
 from .undo import find_undo_obstacles
@@ -61,9 +61,9 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             plan = _plan_restore(scope, source, options)
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits())
         if options.dry_run and is_json:
-            show_json(preview.plan_fields(plan, undo_obstacles))
+            show_json(preview.plan_to_json(plan, undo_obstacles))
         else:
-            for text in preview.plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run):
+            for text in preview.format_plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
         if options.dry_run:
@@ -76,9 +76,9 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
     if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
     if is_json:
-        show_json(preview.result_fields(plan, tally))
+        show_json(preview.restore_result_to_json(plan, tally))
     else:
-        for text in preview.result_lines(plan, tally):
+        for text in preview.format_result_lines(plan, tally):
             print_line(text)
     if tally.failure_count:
         fail(
@@ -94,7 +94,7 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
         if backup.cluster_id != cluster_id:
             warn("the backup is from another cluster, or from this cluster before a recovery or migration")
         return RestoreSource(
-            list(_backup_versions(backup, scope)),
+            list(_read_key_versions_from_backup(backup, scope)),
             backup.cluster_id == cluster_id,
             unsupported_keys=backup.unsupported_keys,
         )
@@ -103,18 +103,21 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
     with explain_revision_errors(options.revision):
         try:
             with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:
-                versions, is_legacy = list(_with_progress(scope.versions_at(options.revision), progress)), False
+                versions, is_legacy_checkpoint = (
+                    list(_with_progress(scope.versions_at(options.revision), progress)),
+                    False,
+                )
         except Compacted:
             if (saved_checkpoint := checkpoint.load()) is None:
                 raise
-            versions, is_legacy = saved_checkpoint
-    return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy)
+            versions, is_legacy_checkpoint = saved_checkpoint
+    return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy_checkpoint)
 
 
-def _backup_versions(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
+def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
     records = backup.records(scope.prefix)
     for record in takewhile(lambda record: record.key == scope.prefix, records) if scope.exact else records:
-        yield record_to_version(record, backup.is_counter(record.key))
+        yield record_to_key_version(record, backup.is_counter(record.key))
 
 
 def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOptions) -> RestorePlan:
@@ -164,9 +167,9 @@ def _apply_plan(
     with warn_if_incomplete("restore"):
         try:
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:
-                write_plan(scope, plan, tally, progress.set_done)
+                write_plan(scope, plan, tally, progress.set_completed_count)
                 progress.start_phase("advancing counters")
                 counters.advance_counters(settings, plan.counters)
         except (DanubeRaftError, KeyboardInterrupt):
-            print(*preview.interruption_lines(plan, tally), sep="\n", file=sys.stderr)
+            print(*preview.format_interrupted_restore(plan, tally), sep="\n", file=sys.stderr)
             raise

@@ -40,10 +40,10 @@ def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits) -> lis
         RECORD_OVERHEAD_BYTES + len(change.key) + (0 if change.target is None else len(change.target.value))
         for change in changes
     )
-    is_present = {
+    does_obstacle_apply = {
         UndoObstacle.HISTORY: len(changes) > history_limits.max_events or event_bytes > history_limits.max_bytes,
         UndoObstacle.LEASE: any(change.detaches_lease for change in changes),
         UndoObstacle.TOO_LARGE: any(change.current is not None and is_too_large(change.current) for change in changes),
         UndoObstacle.COUNTER: bool(plan.counters),
     }
-    return [obstacle for obstacle in UndoObstacle if is_present[obstacle]]
+    return [obstacle for obstacle in UndoObstacle if does_obstacle_apply[obstacle]]

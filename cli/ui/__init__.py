@@ -58,7 +58,7 @@ def ui(
     ):
         print_line(server.address)
         if not no_browser and _has_display():
-            redirect_url = cleanup.enter_context(_redirect_file(server.address))
+            redirect_url = cleanup.enter_context(_temporary_redirect_page(server.address))
             threading.Thread(target=_open_browser, args=(redirect_url,), daemon=True).start()
         server.serve_forever()
 
@@ -69,7 +69,7 @@ def _has_display() -> bool:
 
 
 @contextmanager
-def _redirect_file(address: str) -> Iterator[str]:
+def _temporary_redirect_page(address: str) -> Iterator[str]:
     """Yield the URL of a private temporary file that redirects to the web UI.
 
     The file is in the home directory if possible, and is not hidden, because a sandboxed browser (as on Ubuntu) cannot

@@ -24,12 +24,12 @@ MAX_MATCHES = 100
 """The most keys that one request returns."""
 
 
-def key_contains(key: str | bytes, text: str) -> bool:
+def key_contains_text(key: str | bytes, text: str) -> bool:
     """Whether the key, as it is displayed, contains the text. Case is ignored."""
     return text.casefold() in format_key(to_key(key_bytes(key))).casefold()
 
 
-def _readable_spans(permissions: EffectivePermissions, search_span: Span) -> list[Span]:
+def _permitted_key_ranges(permissions: EffectivePermissions, search_span: Span) -> list[Span]:
     """The readable parts of a span, sorted by start.
 
     They are not merged, because older nodes reject a range that spans two paths.
@@ -45,7 +45,7 @@ def search_page(store: MetadataStore, permissions: EffectivePermissions, query: 
     `next` is the following `start`, or None at the end.
     """
     search_span = prefix_span(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
-    spans = _readable_spans(permissions, search_span)
+    spans = _permitted_key_ranges(permissions, search_span)
     if not spans:
         return {"entries": [], "scanned": 0, "next": None}
     start_key, end_key = spans[0]
@@ -56,7 +56,7 @@ def search_page(store: MetadataStore, permissions: EffectivePermissions, query: 
     entries, scanned_count = [], 0
     for record in records:
         scanned_count += 1
-        if key_contains(record.key, query.get("text", "")):
+        if key_contains_text(record.key, query.get("text", "")):
             entries.append(key_json(record.key))
             if len(entries) == MAX_MATCHES:
                 break

@@ -22,7 +22,7 @@ from danube_raft.errors import Compacted, InvalidArgument
 
 from ..commands.key_history import retained_changes
 from .fields import key_json, record_json
-from .search import key_contains
+from .search import key_contains_text
 
 MAX_VERSIONS = 200
 """The most changes that are listed for one key."""
@@ -54,10 +54,10 @@ def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
             oldest_record = store.get(key, revision=revision)
     if oldest_record is not None:
         versions.append(_version_json(PUT, oldest_record, revision))
-    is_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
+    is_history_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
     return {
         "versions": versions,
-        "ends": "limit" if change_count > MAX_VERSIONS else "" if is_complete else "compacted",
+        "ends": "limit" if change_count > MAX_VERSIONS else "" if is_history_complete else "compacted",
     }
 
 
@@ -79,7 +79,7 @@ def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], search_t
         for event in retained_changes(store, prefix, prefix=True, keys_only=True):
             if event.kind != DELETE:
                 delete_revisions.pop(event.key, None)
-            elif key_contains(event.key, search_text):
+            elif key_contains_text(event.key, search_text):
                 delete_revisions[event.key] = event.revision
     newest_deletes = sorted(delete_revisions.items(), key=lambda item: -item[1])[:MAX_DELETED_KEYS]
     return {

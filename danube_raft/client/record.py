@@ -16,8 +16,8 @@ from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
-from danube_raft.wire.byte_key import unpacked_key
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.byte_key import key_from_msgpack_value
+from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.key_operations import PutOpResult
 from danube_raft.wire.records import WireEvent, WireRecord
 
@@ -71,7 +71,7 @@ class Record:
         key, raw, create_revision, mod_revision, version, lease, created_at_ms = fields[:7]
         if type(key) is not str:
             # The unpacked key sorts by its bytes among string keys.
-            key = unpacked_key(key)
+            key = key_from_msgpack_value(key)
         return Record(key, raw, create_revision, mod_revision, version, lease, created_at_ms, codec)  # type: ignore[arg-type]
 
 
@@ -154,7 +154,7 @@ class PutResult(NamedTuple):
     @staticmethod
     def of(values: WireArray, codec: Codec) -> PutResult:
         """Build the result from its wire representation. For internal use."""
-        result = read_as(PutOpResult, values)
+        result = as_named_tuple(PutOpResult, values)
         previous = None if result.previous is None else Record.of(result.previous, codec)
         return PutResult(result.mod_revision, result.version, previous)
 

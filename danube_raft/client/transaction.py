@@ -29,7 +29,7 @@ from danube_raft.client.record import PutResult, Record, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.declarations import Operation, RemovedResult, WireStep
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp
 from danube_raft.wire.transactions import (
@@ -131,7 +131,7 @@ class RangeResult(NamedTuple):
 
 
 def _decode_removed_count(values: WireArray, _: Codec) -> int:
-    return read_as(RemovedResult, values).removed_count
+    return as_named_tuple(RemovedResult, values).removed_count
 
 
 def _decode_first_id(values: WireArray, _: Codec) -> int:

@@ -32,18 +32,24 @@ def validate_config(config: Config) -> None:
     )
     _check_cluster_key(config)
     _check_addresses(config)
-    for low_name, high_name in (("election_min_ms", "election_max_ms"), ("retry_min_ms", "retry_max_ms")):
-        low_value, high_value = getattr(config, low_name), getattr(config, high_name)
-        _require(low_value < high_value, f"{low_name} = {low_value} must be below {high_name} = {high_value}")
+    for min_setting_name, max_setting_name in (
+        ("election_min_ms", "election_max_ms"),
+        ("retry_min_ms", "retry_max_ms"),
+    ):
+        min_setting_value, max_setting_value = getattr(config, min_setting_name), getattr(config, max_setting_name)
+        _require(
+            min_setting_value < max_setting_value,
+            f"{min_setting_name} = {min_setting_value} must be below {max_setting_name} = {max_setting_value}",
+        )
     _require(
         config.heartbeat_ms * 3 <= config.election_min_ms,
         f"heartbeat_ms = {config.heartbeat_ms} must be at most a third of election_min_ms = {config.election_min_ms}",
     )
     for name in ("consensus_stuck_ms", "kv_stuck_ms", "log_stuck_ms"):
-        stuck_ms, progress_ms = getattr(config, name), config.progress_ms
+        stuck_timeout_ms, progress_interval_ms = getattr(config, name), config.progress_ms
         _require(
-            stuck_ms >= 3 * progress_ms,
-            f"{name} = {stuck_ms} must be at least three times progress_ms = {progress_ms}",
+            stuck_timeout_ms >= 3 * progress_interval_ms,
+            f"{name} = {stuck_timeout_ms} must be at least three times progress_ms = {progress_interval_ms}",
         )
     for name in ("append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"):
         size, frame_max_bytes = getattr(config, name), config.peer_frame_max_bytes

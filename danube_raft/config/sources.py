@@ -32,18 +32,20 @@ def load(
     path = None if file is None else parse_path("configuration file", file)
     file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
     raw_values = dict(file_settings.values)
-    origins = {name: f"line {line} of {path}" for name, line in file_settings.line_numbers.items()}
+    source_by_setting = {
+        name: f"line {line_number} of {path}" for name, line_number in file_settings.line_numbers.items()
+    }
     for variable, value in os.environ.items():
         name = variables.setting_for_variable(variable)
         if name:
-            raw_values[name], origins[name] = value, f"environment variable {variable}"
+            raw_values[name], source_by_setting[name] = value, f"environment variable {variable}"
     for name, value in (flags or {}).items():
         if value is not None:
             raw_values[name] = value
-            origins.pop(name, None)
+            source_by_setting.pop(name, None)
     try:
-        config = Config(**{**(defaults or {}), **_parse_values(raw_values, origins)})
-        _validate_with_origins(config, origins)
+        config = Config(**{**(defaults or {}), **_parse_values(raw_values, source_by_setting)})
+        _validate_and_name_source(config, source_by_setting)
     except ConfigInvalid as error:
         # A misspelled environment variable may be the cause.
         raise ConfigInvalid("; ".join([error.message, *variables.unknown_variable_warnings(os.environ)])) from None
@@ -58,7 +60,7 @@ def parse_path(label: str, text: str | Path) -> Path:
         raise ConfigInvalid(f"{label} {str(text)!r}: {error}") from None
 
 
-def _validate_with_origins(config: Config, origins: Mapping[str, str]) -> None:
+def _validate_and_name_source(config: Config, origins: Mapping[str, str]) -> None:
     """Run `validate_config` and add the source of the offending setting, whose name is the first word of the error."""
     try:
         validate_config(config)
@@ -84,14 +86,14 @@ def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> 
             parsed_values[name] = _parse_value(setting, value)
         except ValueError as error:
             setting_text = f"{name} has no value" if value is None else f"{name} = {value!r}"
-            description = _short_description(setting) + (f"; {origin}" if origin else "")
+            description = _first_description_sentence(setting) + (f"; {origin}" if origin else "")
             problems.append(f"{setting_text}: {error} ({description})")
     if problems:
         raise ConfigInvalid("; ".join(problems))
     return parsed_values
 
 
-def _short_description(setting: Field[Any]) -> str:
+def _first_description_sentence(setting: Field[Any]) -> str:
     """Return the first sentence of the description of a setting, for use inside an error message."""
     sentence = str(setting.metadata["doc"]).partition(". ")[0].removesuffix(".")
     first_word = sentence.split()[0]

@@ -35,7 +35,7 @@ _GROUPED_DIGITS_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{
 _AMBIGUOUS_NUMBER_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
 _QUOTE_PAIRS = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
 _INVISIBLE_CHARACTERS = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
-_PLACEHOLDER_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
+_TEMPLATE_VARIABLE_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
 """`${DIR}`, `$(POD)`, `{{ dir }}`, `$HOME/data`, `%TEMP%/data`."""
 _TRUE_WORDS, _FALSE_WORDS = (
     frozenset(("true", "yes", "on", "t", "y", "1")),
@@ -56,7 +56,7 @@ _LOG_LEVEL_ALIASES = {"warn": "warning", "err": "error"}
 def parse_setting(name: str, type_name: str, value: Any) -> Any:
     """Read a value of the setting `name`, whose declared type is `type_name`. None is an empty value in a file."""
     if value is None:
-        return _parse_empty(name)
+        return _parse_missing_value(name)
     if type_name == "int":
         return _parse_int(name, value)
     if type_name == "bool":
@@ -69,7 +69,7 @@ def parse_setting(name: str, type_name: str, value: Any) -> Any:
     return _parse_addresses(value) if type_name.startswith("tuple") else _parse_text(value)
 
 
-def _parse_empty(name: str) -> str:
+def _parse_missing_value(name: str) -> str:
     """Parse `name:` without a value. Most settings reject it, because a template may have dropped the value."""
     if name in ("health_listen", "raft_advertise", "client_advertise"):
         return ""
@@ -107,7 +107,7 @@ def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
     text = strip_quotes(value)
-    if _PLACEHOLDER_PATTERN.search(text):
+    if _TEMPLATE_VARIABLE_PATTERN.search(text):
         raise ValueError("contains an unexpanded placeholder: specify the actual value")
     return text
 
@@ -155,8 +155,8 @@ def _parse_int(name: str, value: Any) -> int:
     if unit and unit.lower() not in units:
         raise ValueError(f"expected {example}")
     if _AMBIGUOUS_NUMBER_PATTERN.fullmatch(digits):
-        as_decimal, as_thousands = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
-        raise ValueError(f"ambiguous number: use {as_decimal}{unit} or {as_thousands}{unit}")
+        decimal_point_reading, thousands_separator_reading = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
+        raise ValueError(f"ambiguous number: use {decimal_point_reading}{unit} or {thousands_separator_reading}{unit}")
     if not unit and _GROUPED_DIGITS_PATTERN.fullmatch(digits):
         digits = re.sub(r"[^0-9+-]", "", digits)
     if not _DECIMAL_PATTERN.fullmatch(digits):

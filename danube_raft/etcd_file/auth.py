@@ -33,7 +33,7 @@ from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_RANGE_BOUND_BYTES
 
 T = TypeVar("T")
-PATHS_ROLE_PREFIX: Final = "danube-raft:"
+GENERATED_ROLE_PREFIX: Final = "danube-raft:"
 
 
 class RecordedUser(NamedTuple):
@@ -49,10 +49,10 @@ class RecordedUser(NamedTuple):
 
 def _merge_permissions(permissions: Iterable[Permission]) -> tuple[Permission, ...]:
     """Sorted, with one permission for each range."""
-    by_range: dict[tuple[bytes, bytes], str] = {}
+    access_by_key_range: dict[tuple[bytes, bytes], str] = {}
     for key, end, access in permissions:
-        by_range[key, end] = access if by_range.get((key, end), access) == access else FULL_ACCESS
-    return tuple(sorted(Permission(*key_range, access) for key_range, access in by_range.items()))
+        access_by_key_range[key, end] = access if access_by_key_range.get((key, end), access) == access else FULL_ACCESS
+    return tuple(sorted(Permission(*key_range, access) for key_range, access in access_by_key_range.items()))
 
 
 def _path_permissions(user: User) -> tuple[Permission, ...]:
@@ -60,8 +60,8 @@ def _path_permissions(user: User) -> tuple[Permission, ...]:
     for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
         for start, end in PathSet(paths).spans():
             key, range_end = key_bytes(start), UNBOUNDED_END if end is None else key_bytes(end)
-            is_one_key = key and range_end == key + b"\0"
-            permissions.append(Permission(key or b"\0", b"" if is_one_key else range_end, access))
+            is_single_key_range = key and range_end == key + b"\0"
+            permissions.append(Permission(key or b"\0", b"" if is_single_key_range else range_end, access))
     return _merge_permissions(permissions)
 
 
@@ -70,7 +70,7 @@ def _path_permissions(user: User) -> tuple[Permission, ...]:
 
 def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
     """Return accounts whose roles include all paths and admin flags, and the records that reverse the conversion."""
-    accounts, recorded_users = Accounts(), []
+    accounts, conversion_records = Accounts(), []
     accounts.by_name, accounts.roles = dict(users.accounts.by_name), dict(users.accounts.roles)
     accounts.is_enabled, accounts.revision = users.accounts.is_enabled, users.accounts.revision
     for name, user in sorted(users.by_name.items()):
@@ -78,7 +78,7 @@ def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
         account = accounts.by_name.get(name, Account(b""))
         roles, paths_role = set(account.roles), ""
         if user.read or user.write:
-            paths_role = PATHS_ROLE_PREFIX + name
+            paths_role = GENERATED_ROLE_PREFIX + name
             while paths_role in accounts.roles:
                 paths_role += "+"
             accounts.roles[paths_role] = _path_permissions(user)
@@ -86,9 +86,9 @@ def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
         added_root = user.admin and ROOT not in roles
         if added_root:
             roles.add(ROOT)
-        recorded_users.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
+        conversion_records.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
         accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
-    return accounts, recorded_users
+    return accounts, conversion_records
 
 
 def encode_auth_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
@@ -123,16 +123,20 @@ def read_accounts(file: BoltReader, unsupported_reasons: list[str]) -> Accounts:
     accounts.revision = max(1, int.from_bytes(auth_bucket.get(buckets.AUTH_REVISION_KEY, b"")))
     if enabled_flag not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
         raise Corrupt("the authentication flag or revision is invalid")
-    for name, data in _supported_items(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported_reasons):
+    for name, data in _iter_importable_users_or_roles(
+        file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported_reasons
+    ):
         accounts.roles[name] = _decode_permissions(name, data, unsupported_reasons)
-    for name, data in _supported_items(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported_reasons):
+    for name, data in _iter_importable_users_or_roles(
+        file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported_reasons
+    ):
         accounts.by_name[name] = _decode_account(name, data, accounts.roles, unsupported_reasons)
     if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
         raise Corrupt("authentication is enabled, but there is no user root with the role root")
     return accounts
 
 
-def _supported_items(
+def _iter_importable_users_or_roles(
     items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported_reasons: list[str]
 ) -> Iterator[tuple[str, bytes]]:
     """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
@@ -157,22 +161,24 @@ def _truncate_to_limit(items: list[T], limit: int, description: str, unsupported
 
 
 def _decode_permissions(role: str, data: bytes, unsupported_reasons: list[str]) -> tuple[Permission, ...]:
-    role_phrase, permissions = f"of role {quote_name(role.encode())}", []
+    of_role_text, permissions = f"of role {quote_name(role.encode())}", []
     _, packed_permissions = protobuf.decode(data, b"", [])
     for packed_permission in packed_permissions:
         access_type, key, end = protobuf.decode(packed_permission, 0, b"", b"")
         if access_type >= len(ACCESS_TYPES):
-            unsupported_reasons.append(f"permission {quote_name(key)} {role_phrase}: its type is unknown")
+            unsupported_reasons.append(f"permission {quote_name(key)} {of_role_text}: its type is unknown")
         elif max(len(key), len(end)) > MAX_RANGE_BOUND_BYTES:
             unsupported_reasons.append(
-                f"permission {quote_name(key)} {role_phrase}: it is longer than {MAX_RANGE_BOUND_BYTES} bytes"
+                f"permission {quote_name(key)} {of_role_text}: it is longer than {MAX_RANGE_BOUND_BYTES} bytes"
             )
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
             permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[access_type]))
-    merged = list(_merge_permissions(permissions))
+    merged_permissions = list(_merge_permissions(permissions))
     return tuple(
-        _truncate_to_limit(merged, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {role_phrase}", unsupported_reasons)
+        _truncate_to_limit(
+            merged_permissions, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {of_role_text}", unsupported_reasons
+        )
     )
 
 
@@ -180,9 +186,9 @@ def _decode_account(
     name: str, data: bytes, known_roles: Mapping[str, object], unsupported_reasons: list[str]
 ) -> Account:
     _, password_hash, role_names, options = protobuf.decode(data, b"", b"", [], b"")
-    user_phrase = f"of user {quote_name(name.encode())}"
+    of_user_text = f"of user {quote_name(name.encode())}"
     if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
-        unsupported_reasons.append(f"the password {user_phrase}: it is not a bcrypt hash")
+        unsupported_reasons.append(f"the password {of_user_text}: it is not a bcrypt hash")
         password_hash = b""
     roles = []
     for raw_role_name in sorted(
@@ -192,21 +198,21 @@ def _decode_account(
         if isinstance(role, str) and (role == ROOT or role in known_roles):
             roles.append(role)
         else:
-            unsupported_reasons.append(f"role {quote_name(raw_role_name)} {user_phrase}: the role is missing")
-    roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {user_phrase}", unsupported_reasons)
+            unsupported_reasons.append(f"role {quote_name(raw_role_name)} {of_user_text}: the role is missing")
+    roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {of_user_text}", unsupported_reasons)
     (has_no_password,) = protobuf.decode(options, 0)
     token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
     return Account(None if has_no_password else password_hash, token_secret, tuple(sorted(roles)))
 
 
-def restore_paths_from_roles(accounts: Accounts, recorded_users: Iterable[RecordedUser]) -> dict[str, User | None]:
+def restore_paths_from_roles(accounts: Accounts, conversion_records: Iterable[RecordedUser]) -> dict[str, User | None]:
     """Reverse `convert_paths_to_roles` in `accounts`.
 
     Returns the record of each user; None: the user was deleted in etcd.
     """
     users: dict[str, User | None] = {}
     generated_roles = set()
-    for name, record, had_account, added_root, paths_role in recorded_users:
+    for name, record, had_account, added_root, paths_role in conversion_records:
         user, account = User.from_json(record), accounts.by_name.get(name)
         is_role_unchanged = accounts.roles.get(paths_role) == _path_permissions(user)
         if is_role_unchanged:

@@ -53,15 +53,15 @@ class BoltReader:
         self._descriptor = descriptor
         self._on_progress = on_progress
         self.size = os.fstat(descriptor).st_size
-        metas = self._read_meta_pages()
-        self.has_both_metas = len(metas) == 2
-        self.meta = max(metas, key=lambda meta: meta.transaction_id)
-        min_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
-        if self.size < min_bytes:
-            raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_bytes} bytes")
+        meta_pages = self._read_meta_pages()
+        self.has_both_meta_pages = len(meta_pages) == 2
+        self.meta = max(meta_pages, key=lambda meta: meta.transaction_id)
+        min_file_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
+        if self.size < min_file_bytes:
+            raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_file_bytes} bytes")
         if trailing_bytes not in (0, SHA256_BYTES):
             raise Corrupt(f"the file is truncated or has trailing data: {trailing_bytes} bytes follow its last page")
-        self.sha256 = self._verify_hash() if trailing_bytes else b""
+        self.sha256 = self._verify_file_sha256() if trailing_bytes else b""
         """Empty: the file has no checksum."""
         self._visited_pages = bytearray(self.meta.page_count)
         self._pages_read = 0
@@ -81,7 +81,7 @@ class BoltReader:
             raise Corrupt("both meta pages are corrupt or missing")
         return metas
 
-    def _verify_hash(self) -> bytes:
+    def _verify_file_sha256(self) -> bytes:
         hash_offset, digest = self.size - SHA256_BYTES, hashlib.sha256()
         for offset in range(0, hash_offset, READ_CHUNK_BYTES):
             digest.update(self._read(offset, min(READ_CHUNK_BYTES, hash_offset - offset)))
@@ -122,7 +122,7 @@ class BoltReader:
         while pending_pages:
             page = self._read_page(pending_pages.pop())
             if _page_kind(page) == BRANCH_PAGE:
-                children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_element_table(page))]
+                children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))]
                 if not children:
                     raise Corrupt("a branch page is empty")
                 pending_pages += reversed(children)
@@ -154,7 +154,7 @@ def _page_kind(page: bytes) -> int:
     return int(kind)
 
 
-def _element_table(page: bytes) -> bytes:
+def _packed_element_headers(page: bytes) -> bytes:
     _, _, element_count, _ = PAGE_HEADER.unpack_from(page)
     end_offset = PAGE_HEADER.size + element_count * ELEMENT_BYTES
     if end_offset > len(page):
@@ -166,12 +166,12 @@ def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """The flags, key and value of each element."""
     if len(page) < PAGE_HEADER.size or _page_kind(page) != LEAF_PAGE:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
-    elements = _element_table(page)
+    elements = _packed_element_headers(page)
     element_offset, end_offset = PAGE_HEADER.size, PAGE_HEADER.size + len(elements)
-    for flags, relative_offset, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(elements):
+    for flags, relative_offset, key_length, value_length in LEAF_ELEMENT.iter_unpack(elements):
         key_offset = element_offset + relative_offset
-        value_offset = key_offset + key_bytes
-        if key_offset < end_offset or value_offset + value_bytes > len(page):
+        value_offset = key_offset + key_length
+        if key_offset < end_offset or value_offset + value_length > len(page):
             raise Corrupt("an element overlaps another element or exceeds its page")
-        element_offset, end_offset = element_offset + ELEMENT_BYTES, value_offset + value_bytes
+        element_offset, end_offset = element_offset + ELEMENT_BYTES, value_offset + value_length
         yield flags, page[key_offset:value_offset], page[value_offset:end_offset]

@@ -41,26 +41,26 @@ Buckets: TypeAlias = Mapping[bytes, Callable[[], Iterable[Item]]]
 
 def write_bolt(buckets: Buckets) -> tuple[int, Iterator[bytes]]:
     """The size of the database in bytes, and the parts of the file: the database, then its SHA-256."""
-    counting_pass = _PageGenerator()
-    deque(counting_pass.bucket_pages(buckets), maxlen=0)
+    dry_run_generator = _PageGenerator()
+    deque(dry_run_generator.bucket_pages(buckets), maxlen=0)
     meta = BoltMeta(
         MAGIC,
         VERSION,
         PAGE_BYTES,
         0,
-        counting_pass.root_page,
+        dry_run_generator.root_page,
         0,
         _FREELIST_PAGE_NUMBER,
-        counting_pass.next_page_number,
+        dry_run_generator.next_page_number,
         0,
     )
-    leading_pages = [
+    meta_and_freelist_pages = [
         _pack_page(0, META_PAGE, 0, meta.pack()),
         _pack_page(1, META_PAGE, 0, meta._replace(transaction_id=INITIAL_TRANSACTION_ID).pack()),
         _pack_page(_FREELIST_PAGE_NUMBER, FREELIST_PAGE, 0, b""),
     ]
-    return counting_pass.next_page_number * PAGE_BYTES, _append_sha256(
-        chain(leading_pages, _PageGenerator().bucket_pages(buckets))
+    return dry_run_generator.next_page_number * PAGE_BYTES, _append_sha256(
+        chain(meta_and_freelist_pages, _PageGenerator().bucket_pages(buckets))
     )
 
 
@@ -110,34 +110,34 @@ class _PageGenerator:
         self.root_page = 0
 
     def bucket_pages(self, buckets: Buckets) -> Iterator[bytes]:
-        headers = []
+        bucket_headers = []
         for name in sorted(buckets):
             root_page = yield from self._tree_pages(buckets[name](), 0)
-            headers.append((name, BUCKET_HEADER.pack(root_page, 0)))
-        self.root_page = yield from self._tree_pages(headers, BUCKET_FLAG)
+            bucket_headers.append((name, BUCKET_HEADER.pack(root_page, 0)))
+        self.root_page = yield from self._tree_pages(bucket_headers, BUCKET_FLAG)
 
     def _tree_pages(self, items: Iterable[Item], flags: int) -> Generator[bytes, None, int]:
         """Yield the pages of a tree, and return the number of its root."""
-        level_pages: list[tuple[bytes, int]] = []
+        tree_level_pages: list[tuple[bytes, int]] = []
         for page_items in _split_into_pages(items):
             first_key, _ = page_items[0] if page_items else (b"", b"")
-            level_pages.append((first_key, self.next_page_number))
+            tree_level_pages.append((first_key, self.next_page_number))
             elements, offset = [], ELEMENT_BYTES * len(page_items)
             for key, value in page_items:
                 elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
                 offset += len(key) + len(value) - ELEMENT_BYTES
             yield self._pack_next_page(LEAF_PAGE, elements, chain.from_iterable(page_items))
-        while len(level_pages) > 1:
-            children, level_pages = dict(level_pages), []
+        while len(tree_level_pages) > 1:
+            children, tree_level_pages = dict(tree_level_pages), []
             for page_items in _split_into_pages((key, b"") for key in children):
                 first_key, _ = page_items[0]
-                level_pages.append((first_key, self.next_page_number))
+                tree_level_pages.append((first_key, self.next_page_number))
                 elements, offset = [], ELEMENT_BYTES * len(page_items)
                 for key, _ in page_items:
                     elements.append(BRANCH_ELEMENT.pack(offset, len(key), children[key]))
                     offset += len(key) - ELEMENT_BYTES
                 yield self._pack_next_page(BRANCH_PAGE, elements, chain.from_iterable(page_items))
-        _, root_page = level_pages[0]
+        _, root_page = tree_level_pages[0]
         return root_page
 
     def _pack_next_page(self, kind: int, elements: list[bytes], data: Iterable[bytes]) -> bytes:

@@ -15,12 +15,12 @@ _WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
 
 
-def decode(data: bytes, *defaults: int | bytes | list[bytes]) -> list[Any]:
+def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]:
     """Decode the fields 1, 2, … of a message. Each default gives its field's type; a list collects a repeated field.
 
     Raises Corrupt, also for an unknown field: its meaning would be lost.
     """
-    fields: list[Any] = list(defaults)
+    fields: list[Any] = list(field_defaults)
     offset, size = 0, len(data)
     try:
         while offset < size:

@@ -32,16 +32,16 @@ from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import next_version
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.user_copies import keys_to_write
+from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
-from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
 from danube_raft.wire.limits import MAX_INTEGER, MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
-MAX_REWRITABLE_BYTES: Final = MAX_REQUEST_BYTES - 128
+MAX_PUT_KEY_AND_VALUE_BYTES: Final = MAX_REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put, together with the other fields of the request."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
@@ -108,7 +108,7 @@ class _MachineBuilder:
 
     def build(self) -> EtcdFile:
         file, machine, saved_state = self._file, self._machine, self._supplement
-        self._warn_about_file()
+        self._warn_about_file_integrity()
         meta = dict(file.items(buckets.META))
         _check_version(meta)
         machine.applied_index = max(1, _read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
@@ -124,11 +124,11 @@ class _MachineBuilder:
             saved_state.compaction_revision if self._is_untouched_by_etcd else max(0, etcd_compact_revision - 1)
         )
         machine.history = self._read_history(compaction_revision)
-        self._adjust_revisions(etcd_compact_revision)
+        self._apply_etcd_compact_revision(etcd_compact_revision)
         self._warn_about_large_values()
         accounts, leases = auth.read_accounts(file, self._unsupported_reasons), self._read_leases()
-        self._warn_about_passwords(accounts)
-        self._repair_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
+        self._warn_about_unusable_passwords(accounts)
+        self._repair_reserved_and_leased_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
         machine.users = Users.from_history(machine.history, USERS_PREFIX)
         machine.users.attach_accounts(accounts)
         self._attach_keys_to_leases(leases)
@@ -149,7 +149,7 @@ class _MachineBuilder:
             self._unsupported_keys,
         )
 
-    def _warn_about_file(self) -> None:
+    def _warn_about_file_integrity(self) -> None:
         if not self._file.sha256:
             self._warnings.append(
                 "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
@@ -157,12 +157,12 @@ class _MachineBuilder:
                 "its last writes are only in the WAL. Use `etcdctl snapshot save`, or stop all members cleanly and "
                 "use the file for which `danube-raft snapshot status` shows the highest index"
             )
-        if not self._file.has_both_metas:
+        if not self._file.has_both_meta_pages:
             self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
         if any(self._file.items(buckets.ALARMS)):
             self._warnings.append("etcd had an active alarm (NOSPACE or CORRUPT), which is not carried over")
 
-    def _warn_about_passwords(self, accounts: Accounts) -> None:
+    def _warn_about_unusable_passwords(self, accounts: Accounts) -> None:
         for name, account in accounts.by_name.items():
             if account.password_hash and not is_usable(account.password_hash):
                 self._warnings.append(
@@ -174,7 +174,7 @@ class _MachineBuilder:
         oversized_keys = sorted(
             (key_bytes(key), len(value))
             for key, record in self._machine.history.records.items()
-            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_REWRITABLE_BYTES
+            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_PUT_KEY_AND_VALUE_BYTES
         )
         warning_suffix = (
             f"can be read and deleted, but not rewritten, because a request is limited to {MAX_REQUEST_BYTES} bytes"
@@ -197,7 +197,7 @@ class _MachineBuilder:
             self._warnings.append(f"the history lacks {skipped_count} past versions of oversized or reserved keys")
         return history
 
-    def _adjust_revisions(self, etcd_compact_revision: int) -> None:
+    def _apply_etcd_compact_revision(self, etcd_compact_revision: int) -> None:
         """Apply etcd's compaction revision.
 
         For a node's file, this reverses `etcd_compaction_revision`.
@@ -210,7 +210,7 @@ class _MachineBuilder:
             history.gap_revision = max(history.gap_revision, min(etcd_compact_revision, history.revision))
 
     def _read_leases(self) -> dict[int, LeaseState]:
-        saved_leases = {details.id: details for details in self._supplement.leases}
+        saved_leases = {saved_details.id: saved_details for saved_details in self._supplement.leases}
         now_ms, leases = self._machine.cluster_ms, {}
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
@@ -237,7 +237,9 @@ class _MachineBuilder:
                 lease.private = saved_lease.is_private_to(key_bytes(min(lease.keys)))
         self._machine.leases = Leases.restore(self._supplement.next_lease_id, list(leases.values()))
 
-    def _repair_keys(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
+    def _repair_reserved_and_leased_keys(
+        self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]
+    ) -> None:
         """Rewrite reserved keys that differ from the supplement, and keys whose lease is missing, in one revision."""
         history = self._machine.history
         repaired_values: dict[AnyKey, bytes | None] = {}
@@ -252,11 +254,11 @@ class _MachineBuilder:
             value = b"" if counter is None else counter[VALUE] or b""
             stored_id = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
             repaired_values[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, stored_id), MAX_INTEGER)
-            repaired_values[COUNTER_MARKS_PREFIX + name] = b""
+            repaired_values[COUNTER_MARKER_KEYS_PREFIX + name] = b""
         for name, user in users.items():
-            for key in keys_to_write(history, name):
+            for key in user_record_keys_to_write(history, name):
                 repaired_values[key] = None if user is None else user.to_json()
-        self._check_reserved_keys(repaired_values)
+        self._reject_orphaned_reserved_keys(repaired_values)
         revision = history.revision + 1
         for key, new_value in repaired_values.items():
             old_record = history.records.get(key)
@@ -265,8 +267,8 @@ class _MachineBuilder:
             elif old_record is None or (old_record[VALUE], old_record[LEASE]) != (new_value, 0):
                 history.put(old_record, next_version(old_record, key, new_value, revision, 0, 0))
 
-    def _check_reserved_keys(self, expected_keys: Mapping[AnyKey, object]) -> None:
-        for prefix in (USERS_PREFIX, COUNTER_MARKS_PREFIX):
+    def _reject_orphaned_reserved_keys(self, expected_keys: Mapping[AnyKey, object]) -> None:
+        for prefix in (USERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX):
             for key in self._machine.history.keys(*prefix_range(prefix)):
                 if key not in expected_keys:
                     raise Corrupt(f"the reserved key {quote_name(key_bytes(key))} belongs to no user or counter")

@@ -37,11 +37,11 @@ They are kept as long as a transaction can return them.
 _RESERVED_KEY_PREFIXES: Final = tuple(map(str.encode, RESERVED_PREFIXES))
 
 
-def _versions_in_order(history: History) -> Iterator[Record]:
+def _versions_in_revision_order(history: History) -> Iterator[Record]:
     compaction_revision = history.compaction_revision
     base_versions = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
-    compacted_versions = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
-    return chain(sorted(compacted_versions, key=itemgetter(MOD_REVISION)), history.events)
+    versions_at_compaction = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
+    return chain(sorted(versions_at_compaction, key=itemgetter(MOD_REVISION)), history.events)
 
 
 def etcd_compaction_revision(history: History) -> int:
@@ -57,7 +57,7 @@ def etcd_compaction_revision(history: History) -> int:
 def encode_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket."""
     last_revision = sub_revision = 0
-    for key, value, create_revision, revision, version, lease, _ in _versions_in_order(history):
+    for key, value, create_revision, revision, version, lease, _ in _versions_in_revision_order(history):
         sub_revision = sub_revision + 1 if revision == last_revision else 0
         last_revision = revision
         revision_key = pack_revision(revision, sub_revision)
@@ -81,10 +81,10 @@ class RevisionReader:
     """
 
     def __init__(self, trusted_revision: int, created_ms_by_revision: Mapping[int, int]) -> None:
-        self._trusted_revision = trusted_revision
+        self._max_reserved_key_revision = trusted_revision
         self._created_ms_by_revision = created_ms_by_revision
         self._last_revision = 1
-        self._gap_revision = 0
+        self._history_gap_end_revision = 0
         self.unsupported_reasons: dict[bytes, str] = {}
         """By key: why its present version is left out."""
         self.skipped_version_count = 0
@@ -119,10 +119,12 @@ class RevisionReader:
         _replay_versions(history, versions)
         history.revision = max(history.revision, self._last_revision)
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
-        is_imported = any(event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest_events.values())
-        if compaction_revision and (is_imported or not is_untouched_by_etcd):
+        was_previously_imported = any(
+            event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest_events.values()
+        )
+        if compaction_revision and (was_previously_imported or not is_untouched_by_etcd):
             history.gap_revision = min(compaction_revision + 1, history.revision)
-        history.gap_revision = max(history.gap_revision, self._gap_revision)
+        history.gap_revision = max(history.gap_revision, self._history_gap_end_revision)
         return history
 
     def _decode_versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
@@ -139,8 +141,8 @@ class RevisionReader:
             if not data:
                 continue
             key, create_revision, mod_revision, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
-            if self.unsupported_reasons and self.unsupported_reasons.pop(key, None) == _oversized_reason():
-                self._gap_revision = revision
+            if self.unsupported_reasons and self.unsupported_reasons.pop(key, None) == _value_too_large_message():
+                self._history_gap_end_revision = revision
             if len(revision_key) > REVISION_STRUCT.size:
                 yield tombstone(to_key(key), revision)
             elif not (key and 0 < create_revision <= mod_revision == revision and 0 < version <= MAX_INTEGER):
@@ -157,13 +159,13 @@ class RevisionReader:
         if len(key) > MAX_KEY_BYTES:
             return f"it is longer than {MAX_KEY_BYTES} bytes"
         if len(value) > MAX_VALUE_BYTES:
-            return _oversized_reason()
-        if revision > self._trusted_revision and key.startswith(_RESERVED_KEY_PREFIXES):
+            return _value_too_large_message()
+        if revision > self._max_reserved_key_revision and key.startswith(_RESERVED_KEY_PREFIXES):
             return "its prefix is reserved"
         return ""
 
 
-def _oversized_reason() -> str:
+def _value_too_large_message() -> str:
     return f"its value is larger than {MAX_VALUE_BYTES} bytes"
 
 

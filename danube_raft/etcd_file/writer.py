@@ -21,7 +21,7 @@ from danube_raft.etcd_file.supplement import LeaseDetails, SavedSession, Supplem
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, iter_records, without_records
-from danube_raft.kv.users import LOGIN_KEY_PREFIX
+from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes, prefix_range
 from danube_raft.wire.commands import SessionId
@@ -41,7 +41,7 @@ def write_etcd_file(machine: Machine, cluster_id: int) -> tuple[int, Iterator[by
         **dict.fromkeys(buckets.MEMBERSHIP_BUCKETS, tuple),
         buckets.KEYS: partial(encode_revisions, machine.history),
         buckets.LEASES: partial(_encode_leases, machine),
-        buckets.META: partial(_encode_meta, machine),
+        buckets.META: partial(_encode_meta_bucket, machine),
         buckets.AUTH: partial(auth.encode_auth_state, accounts),
         buckets.USERS: partial(auth.encode_users, accounts),
         buckets.ROLES: partial(auth.encode_roles, accounts),
@@ -60,7 +60,7 @@ def _encode_leases(machine: Machine) -> Iterator[Item]:
         yield lease.id.to_bytes(8), protobuf.encode(lease.id, ttl_seconds(lease.ttl_ms))
 
 
-def _encode_meta(machine: Machine) -> list[Item]:
+def _encode_meta_bucket(machine: Machine) -> list[Item]:
     items = {
         buckets.CONSISTENT_INDEX_KEY: machine.applied_index.to_bytes(8),
         buckets.TERM_KEY: machine.applied_term.to_bytes(8),
@@ -76,7 +76,7 @@ def _lease_details(lease: LeaseState) -> LeaseDetails:
     return LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, lease.owner, key_hash)
 
 
-def _strip_records(result: Result) -> Result:
+def _strip_records_from_result(result: Result) -> Result:
     """A cached result without its records.
 
     A retry gets the same response as if the result had been too large to cache.
@@ -85,11 +85,11 @@ def _strip_records(result: Result) -> Result:
     return without_records(result) if any(iter_records(fields)) else result
 
 
-def _is_token_session(session_id: SessionId) -> bool:
+def _is_password_login_session(session_id: SessionId) -> bool:
     if not isinstance(session_id, tuple):
         return False
-    sender_key, _ = session_id
-    return sender_key.startswith(LOGIN_KEY_PREFIX)
+    public_key, _ = session_id
+    return public_key.startswith(LOGIN_CREDENTIAL_PREFIX)
 
 
 def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
@@ -105,10 +105,16 @@ def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.Record
     # The ID of a session with a token is derived from the token secret, and cannot return after a restore.
     sessions = [
         SavedSession(
-            session_id, used_ms, low_water, [(serial, _strip_records(results[serial])) for serial in sorted(results)]
+            session_id,
+            last_used_ms,
+            low_water_serial,
+            [
+                (request_serial, _strip_records_from_result(results[request_serial]))
+                for request_serial in sorted(results)
+            ],
         )
-        for session_id, used_ms, low_water, results in machine.sessions.export()
-        if not _is_token_session(session_id)
+        for session_id, last_used_ms, low_water_serial, results in machine.sessions.export()
+        if not _is_password_login_session(session_id)
     ]
     return Supplement(
         cluster_id=cluster_id,

@@ -13,15 +13,15 @@ from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 from danube_raft.grpc.streams import Stream, encode_header_block
 
-_MESSAGE_PREFIX: Final = struct.Struct(">BI")
+_MESSAGE_PREFIX_STRUCT: Final = struct.Struct(">BI")
 """Whether the message is compressed, and its size."""
-_PREFIX_BYTES: Final = _MESSAGE_PREFIX.size
+_MESSAGE_PREFIX_BYTES: Final = _MESSAGE_PREFIX_STRUCT.size
 _RESPONSE_HEADERS: Final = {"content-type": "application/grpc"}
-_HEADERS_BLOCK: Final = encode_header_block({":status": "200", **_RESPONSE_HEADERS})
-_OK_TRAILERS_BLOCK: Final = encode_header_block({"grpc-status": "0"})
+_ENCODED_RESPONSE_HEADERS: Final = encode_header_block({":status": "200", **_RESPONSE_HEADERS})
+_ENCODED_OK_TRAILERS: Final = encode_header_block({"grpc-status": "0"})
 _GZIP_WBITS: Final = 16 + zlib.MAX_WBITS
 """Selects the gzip format in zlib."""
-_UNESCAPED_CHARACTERS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
+_PERCENT_ENCODING_SAFE_CHARS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 """The characters that are not percent-encoded in a status message."""
 
 
@@ -110,10 +110,10 @@ class GrpcCall:
         exchange = self.exchange
         data = self._buffer + data if self._buffer else data
         offset, total_bytes = 0, len(data)
-        while (payload_offset := offset + _PREFIX_BYTES) <= total_bytes and not (
+        while (payload_offset := offset + _MESSAGE_PREFIX_BYTES) <= total_bytes and not (
             exchange.is_finished or exchange.is_working
         ):
-            is_compressed, payload_bytes = _MESSAGE_PREFIX.unpack_from(data, offset)
+            is_compressed, payload_bytes = _MESSAGE_PREFIX_STRUCT.unpack_from(data, offset)
             if payload_bytes > MAX_MESSAGE_BYTES:
                 error_message = f"grpc: received message larger than max ({payload_bytes} vs. {MAX_MESSAGE_BYTES})"
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_message)
@@ -151,17 +151,19 @@ class GrpcCall:
     def send(self, message: bytes) -> None:
         if not self._has_sent_headers:
             self.open()
-        self.exchange.write(_MESSAGE_PREFIX.pack(0, len(message)) + message)
+        self.exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange
         self._buffer = b""
         self.on_message = self.on_end = ignore
         if message is not None and isinstance(exchange, Stream):
-            exchange.send_response(_HEADERS_BLOCK, _MESSAGE_PREFIX.pack(0, len(message)) + message, _OK_TRAILERS_BLOCK)
+            exchange.send_response(
+                _ENCODED_RESPONSE_HEADERS, _MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message, _ENCODED_OK_TRAILERS
+            )
             return
         if message is not None:
             self.send(message)
-        message_trailer = {"grpc-message": quote(text, safe=_UNESCAPED_CHARACTERS)} if text else {}
+        message_trailer = {"grpc-message": quote(text, safe=_PERCENT_ENCODING_SAFE_CHARS)} if text else {}
         # A gRPC client retries a failed call only if no headers came before the status.
         exchange.finish_trailers_only(_RESPONSE_HEADERS, {"grpc-status": str(int(status)), **message_trailer})

@@ -27,8 +27,8 @@ ZERO_TABLE_SIZE_UPDATE: Final = bytes((TABLE_SIZE_UPDATE_PREFIX,))
 change (RFC 7541, 4.2)."""
 TIMEOUT_HEADER = "grpc-timeout"
 _MS_PER_TIMEOUT_UNIT: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
-_STATIC_FIELDS: Final = {(":status", "200"): b"\x88"}
-_STATIC_NAMES: Final = {"content-type": b"\x0f\x10"}
+_HPACK_STATIC_FIELD_CODES: Final = {(":status", "200"): b"\x88"}
+_HPACK_STATIC_NAME_CODES: Final = {"content-type": b"\x0f\x10"}
 """Static table encodings of the headers that every response has (RFC 7541, appendix A)."""
 _PSEUDO_HEADERS = (":method", ":path", ":scheme", ":authority")
 _HTTP1_ONLY_HEADERS = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
@@ -70,14 +70,14 @@ class HeaderDecoder:
         headers = self._cache.get(block)
         if headers is not None:
             return headers
-        stripped_block, timeout_ms = _split_timeout(block)
-        headers = self._cache.get(stripped_block)
+        block_without_timeout, timeout_ms = _extract_timeout_header(block)
+        headers = self._cache.get(block_without_timeout)
         if headers is None:
-            headers = self._decode_uncached(stripped_block)
-            if len(stripped_block) <= CACHED_BLOCK_MAX_BYTES:
+            headers = self._decode_uncached(block_without_timeout)
+            if len(block_without_timeout) <= CACHED_BLOCK_MAX_BYTES:
                 if len(self._cache) >= CACHE_MAX_BLOCKS:
                     self._cache.clear()
-                self._cache[stripped_block] = headers
+                self._cache[block_without_timeout] = headers
         return headers if timeout_ms is None else Headers(headers.fields, headers.is_valid, timeout_ms)
 
     def _decode_uncached(self, block: bytes) -> Headers:
@@ -92,7 +92,7 @@ class HeaderDecoder:
         return Headers(values_by_name, _is_valid_request(fields), parse_timeout(values_by_name.get(TIMEOUT_HEADER, "")))
 
 
-def _split_timeout(block: bytes) -> tuple[bytes, int | None]:
+def _extract_timeout_header(block: bytes) -> tuple[bytes, int | None]:
     """Split a block into its other headers and its timeout in milliseconds."""
     name_offset = block.find(_ENCODED_TIMEOUT_HEADER)
     length_offset = name_offset + len(_ENCODED_TIMEOUT_HEADER)
@@ -141,7 +141,7 @@ def _is_valid_request(fields: Iterable[tuple[str, str]]) -> bool:
 
 def encode_header(name: str, value: str) -> bytes:
     """Encode a response header without using the dynamic table. The value must be Latin-1."""
-    return _STATIC_FIELDS.get((name, value)) or _STATIC_NAMES.get(
+    return _HPACK_STATIC_FIELD_CODES.get((name, value)) or _HPACK_STATIC_NAME_CODES.get(
         name, b"\x00" + _encode_string(name)
     ) + _encode_string(value)
 

@@ -61,7 +61,7 @@ class Http2(Streams):
         self._write_later = write_later or write
         self._control_frame_count = 0
         """Control frames received since the last check."""
-        self._stream_resets_left = limits.MAX_STREAM_RESET_BURST
+        self._remaining_rst_stream_budget = limits.MAX_STREAM_RESET_BURST
         self._is_client_stalled = False
         """Whether responses were queued at the last check, and the client had read nothing since the check before."""
         self._request_handler = serve
@@ -71,16 +71,16 @@ class Http2(Streams):
         """Whether the preface has arrived."""
         self._last_stream_id = 0
         """The highest stream ID that the client has opened."""
-        self._unacknowledged_bytes = 0
+        self._bytes_since_window_update = 0
         """Bytes received since the last WINDOW_UPDATE for the connection."""
         self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
 
-    def advance_limit_interval(self) -> None:
+    def refresh_rate_limits(self) -> None:
         """Advance the time-based limits. Called once per second."""
         self._control_frame_count = 0
-        self._stream_resets_left = min(
-            self._stream_resets_left + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
+        self._remaining_rst_stream_budget = min(
+            self._remaining_rst_stream_budget + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
         )
         self._is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
         self.has_sent_queued_data = False
@@ -171,17 +171,17 @@ class Http2(Streams):
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
-        self._unacknowledged_bytes += size
-        if self._unacknowledged_bytes > limits.RECEIVE_WINDOW_BYTES // 2:
-            self._send_window_update(self._unacknowledged_bytes)
-            self._unacknowledged_bytes = 0
+        self._bytes_since_window_update += size
+        if self._bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
+            self._send_window_update(self._bytes_since_window_update)
+            self._bytes_since_window_update = 0
         if not size and not flags & END_STREAM:
             self._count_control_frame()
         stream = self.streams.get(stream_id) or self._find_stream(stream_id)
         if stream is None or stream.is_request_complete:
             raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED)
         if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
-            self.shed_stream(stream)
+            self.reset_backlogged_stream(stream)
             return
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
@@ -236,7 +236,7 @@ class Http2(Streams):
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
         if (
             self._is_draining
-            or len(self.streams) + self._abandoned_request_count >= limits.MAX_CONCURRENT_CALLS
+            or len(self.streams) + self._cancelled_but_running_count >= limits.MAX_CONCURRENT_CALLS
             or (self.unsent_bytes and self._is_send_queue_full())
         ):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
@@ -268,8 +268,8 @@ class Http2(Streams):
             raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
-        self._stream_resets_left -= 1
-        if self._stream_resets_left < 0:
+        self._remaining_rst_stream_budget -= 1
+        if self._remaining_rst_stream_budget < 0:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many streams were reset")
         if len(payload) != UINT32.size:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM payload must be 4 bytes")
@@ -311,15 +311,15 @@ class Http2(Streams):
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
         # response, because a separate packet would cost both sides as much as a response does.
-        follows_response, self.has_sent_since_ping = self.has_sent_since_ping, False
-        if not follows_response:
+        was_response_sent_since_ping, self.has_sent_since_ping = self.has_sent_since_ping, False
+        if not was_response_sent_since_ping:
             self._count_control_frame()
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING must be sent on stream 0")
         if len(payload) != 8:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & ACK:
-            write = self._write_later if follows_response else self.write
+            write = self._write_later if was_response_sent_since_ping else self.write
             write(pack_frame(FrameType.PING, ACK, 0, payload))
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002

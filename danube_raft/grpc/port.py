@@ -96,7 +96,7 @@ class HttpConnection(asyncio.Protocol):
                 if monotonic() >= deadline:
                     self._input_backlog = data[offset:]
                     self._transport.pause_reading()
-                    self._loop.call_soon(self._process_backlog)
+                    self._loop.call_soon(self._process_input_backlog)
                     return
                 protocol.receive(data[offset : offset + INPUT_CHUNK_BYTES])
         except ConnectionFault as fault:
@@ -104,7 +104,7 @@ class HttpConnection(asyncio.Protocol):
             protocol.fail(fault)
             self.close()
 
-    def _process_backlog(self) -> None:
+    def _process_input_backlog(self) -> None:
         data, self._input_backlog = self._input_backlog, b""
         if self._protocol is None or self._transport.is_closing():
             return
@@ -142,7 +142,7 @@ class HttpConnection(asyncio.Protocol):
         """Send bytes at the end of this event-loop iteration."""
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
-            self._port.flush_soon(self)
+            self._port.flush_at_iteration_end(self)
         self._output_chunks.append(data)
         self._output_bytes += len(data)
         if self._output_bytes > FLUSH_THRESHOLD_BYTES:
@@ -151,7 +151,7 @@ class HttpConnection(asyncio.Protocol):
     def write_later(self, data: bytes) -> None:
         """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S`."""
         self._output_chunks.append(data)
-        self._port.flush_later(self)
+        self._port.flush_after_delay(self)
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
@@ -181,10 +181,10 @@ class HttpConnection(asyncio.Protocol):
     def check_timeouts(self, now: float) -> None:
         """Close the connection if its client is too slow."""
         if isinstance(self._protocol, Http2):
-            self._protocol.advance_limit_interval()
+            self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
-        is_opening_overdue = not has_received_opening and now - self._opened_at > limits.PREFACE_TIMEOUT_S
-        if is_opening_overdue or (
+        has_preface_timed_out = not has_received_opening and now - self._opened_at > limits.PREFACE_TIMEOUT_S
+        if has_preface_timed_out or (
             self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
         ):
             self._transport.abort()
@@ -226,7 +226,7 @@ class GrpcPort:
         self._connections_max = connections_max
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
-        self._postponed_connections: set[HttpConnection] = set()
+        self._delayed_flush_connections: set[HttpConnection] = set()
         self._listener: Listener | None = None
         self._limit_check_timer: asyncio.TimerHandle | None = None
 
@@ -235,14 +235,14 @@ class GrpcPort:
     ) -> None:
         """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError."""
         self._listener = Listener(bound_socket, lambda: HttpConnection(self), tls, self._has_capacity)
-        self._enforce_limits()
+        self._enforce_connection_limits()
 
     def _has_capacity(self, handshake_count: int) -> bool:
         has_capacity = len(self.connections) + handshake_count < self._connections_max
         self._rejected_connection_count += not has_capacity
         return has_capacity
 
-    def flush_soon(self, connection: HttpConnection) -> None:
+    def flush_at_iteration_end(self, connection: HttpConnection) -> None:
         """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""
         if not self._unflushed_connections:
             asyncio.get_running_loop().call_soon(self._flush)
@@ -253,18 +253,18 @@ class GrpcPort:
         for connection in connections:
             connection.flush()
 
-    def flush_later(self, connection: HttpConnection) -> None:
+    def flush_after_delay(self, connection: HttpConnection) -> None:
         """Flush a connection within `MAX_FLUSH_DELAY_S`. One timer serves all connections."""
-        if not self._postponed_connections:
-            asyncio.get_running_loop().call_later(MAX_FLUSH_DELAY_S, self._flush_postponed)
-        self._postponed_connections.add(connection)
+        if not self._delayed_flush_connections:
+            asyncio.get_running_loop().call_later(MAX_FLUSH_DELAY_S, self._flush_delayed_connections)
+        self._delayed_flush_connections.add(connection)
 
-    def _flush_postponed(self) -> None:
-        connections, self._postponed_connections = self._postponed_connections, set()
+    def _flush_delayed_connections(self) -> None:
+        connections, self._delayed_flush_connections = self._delayed_flush_connections, set()
         for connection in connections:
             connection.flush()
 
-    def _enforce_limits(self) -> None:
+    def _enforce_connection_limits(self) -> None:
         loop = asyncio.get_running_loop()
         if self._rejected_connection_count:
             log.warning(
@@ -276,7 +276,7 @@ class GrpcPort:
         self._shed_connections()
         for connection in tuple(self.connections):
             connection.check_timeouts(loop.time())
-        self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_limits)
+        self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
 
     def _shed_connections(self) -> None:
         """Close connections until all buffers fit `MAX_PORT_BUFFER_BYTES`: stalled clients first, then by size."""

@@ -3,8 +3,8 @@
 Invariants:
 - `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
 - A stream is in `_blocked_streams` while it has queued data that cannot be sent.
-- `_abandoned_request_count` counts cancelled requests whose work is still in progress:
-  `len(streams) + _abandoned_request_count ≤ MAX_CONCURRENT_CALLS`.
+- `_cancelled_but_running_count` counts cancelled requests whose work is still in progress:
+  `len(streams) + _cancelled_but_running_count ≤ MAX_CONCURRENT_CALLS`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _HEADERS_FRAME_TYPE, _DATA_FRAME_TYPE = int(FrameType.HEADERS), int(FrameType.DA
 
 
 @lru_cache(512)
-def _encode_cached(fields: tuple[tuple[str, str], ...]) -> bytes:
+def _encode_header_block_cached(fields: tuple[tuple[str, str], ...]) -> bytes:
     return ZERO_TABLE_SIZE_UPDATE + b"".join([encode_header(name, value) for name, value in fields])
 
 
 def encode_header_block(fields: HeaderFields) -> bytes:
     """The header block of a response. Blocks are cached, because most responses share a few of them."""
-    return _encode_cached(tuple(fields.items()))
+    return _encode_header_block_cached(tuple(fields.items()))
 
 
 class Stream(Exchange):
@@ -90,7 +90,7 @@ class Stream(Exchange):
         if not size or self.is_finished:
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
-            connection.shed_stream(self)
+            connection.reset_backlogged_stream(self)
             return
         if self._queue is None:
             self._queue = deque()
@@ -207,7 +207,7 @@ class Streams:
         """Whether queued data has been sent since the last check."""
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
-        self._abandoned_request_count = 0
+        self._cancelled_but_running_count = 0
 
     def mark_blocked(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""
@@ -228,7 +228,7 @@ class Streams:
 
     def on_request_work_done(self, stream: Stream) -> None:
         """Record that a request's work is done. A cancelled request then frees its slot in `MAX_CONCURRENT_CALLS`."""
-        self._abandoned_request_count -= stream.is_closed
+        self._cancelled_but_running_count -= stream.is_closed
 
     def resume(self) -> None:
         """Retry the blocked streams after the transport has drained or a window has grown."""
@@ -239,7 +239,7 @@ class Streams:
         for stream in sorted(blocked_streams.values(), key=Stream.has_large_backlog):
             stream.send()
 
-    def shed_stream(self, stream: Stream) -> None:
+    def reset_backlogged_stream(self, stream: Stream) -> None:
         """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
         resume its watches."""
         self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.INTERNAL_ERROR)))
@@ -254,5 +254,5 @@ class Streams:
         del self.streams[stream.stream_id]
         self._blocked_streams.pop(stream.stream_id, None)
         stream.drop()
-        self._abandoned_request_count += stream.is_working
+        self._cancelled_but_running_count += stream.is_working
         stream.notify_closed()

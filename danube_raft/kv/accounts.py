@@ -36,7 +36,7 @@ EMPTY_RANGE = "empty range"
 NO_ROOT_USER = "no root user"
 NO_ROOT_ROLE = "no root role"
 ROOT_REQUIRED = "root needed"
-MEMBER_EXPOSED = "exposed"
+MEMBER_ALLOWS_ANONYMOUS_ACCESS = "exposed"
 ACCOUNT_LIMIT_REACHED = "too many accounts, roles or permissions"
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
@@ -106,9 +106,9 @@ class Accounts:
     def remove(self, name: str) -> bool:
         """Remove the account of a user. Returns whether there was one."""
         _require(not (self.is_enabled and name == ROOT), ROOT_REQUIRED)
-        existed = self.by_name.pop(name, None) is not None
-        self.revision += existed
-        return existed
+        account_existed = self.by_name.pop(name, None) is not None
+        self.revision += account_existed
+        return account_existed
 
     def _grant_role(self, name: str, role: str) -> AffectedUsers:
         account = self._get_account(name)
@@ -164,7 +164,7 @@ class Accounts:
         if not self.is_enabled:
             _require(ROOT in self.by_name or ROOT in self.users_with_record, NO_ROOT_USER)
             _require(ROOT in self._get_account(ROOT).roles, NO_ROOT_ROLE)
-            _require(not self.exposed_members, MEMBER_EXPOSED)
+            _require(not self.exposed_members, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
             self.is_enabled = True
         return ()
 

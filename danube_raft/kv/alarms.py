@@ -30,9 +30,9 @@ class Alarms:
     __slots__ = ("_is_corrupt", "active", "is_out_of_space")
 
     def __init__(self, active: Iterable[Alarm] = ()) -> None:
-        self._set_active(set(active))
+        self._replace_active_alarms(set(active))
 
-    def _set_active(self, active: set[Alarm]) -> None:
+    def _replace_active_alarms(self, active: set[Alarm]) -> None:
         self.active = tuple(sorted(active))
         kinds = {kind for _, kind in active}
         self.is_out_of_space = NO_SPACE_ALARM in kinds
@@ -48,10 +48,10 @@ class Alarms:
             return False
         if is_active and len(self.active) >= MAX_ALARMS:
             raise InvalidArgument(details=TOO_MANY_ALARMS)
-        self._set_active(set(self.active) ^ {alarm})
+        self._replace_active_alarms(set(self.active) ^ {alarm})
         return True
 
-    def check_operation(self, declaration: Declaration) -> None:
+    def check_operation(self, operation_declaration: Declaration) -> None:
         """Raise Rejected if the alarm `corrupt` blocks this operation."""
-        if self._is_corrupt and declaration.writes_data:
+        if self._is_corrupt and operation_declaration.writes_data:
             raise Rejected(details=ALARM_ACTIVE)

@@ -28,7 +28,7 @@ from danube_raft.wire.transactions import (
 )
 
 
-def max_deleted_keys(history: History, reserved: ReservedKeys, steps: Branch) -> int:
+def max_deleted_keys(history: History, reserved_keys: ReservedKeys, steps: Branch) -> int:
     """Return an upper bound on the keys that a transaction's steps delete by range or prefix."""
     count = 0
     for step in steps:
@@ -36,11 +36,13 @@ def max_deleted_keys(history: History, reserved: ReservedKeys, steps: Branch) ->
             continue
         op = parse_step(step)
         if isinstance(op, DeletePrefixOp):
-            count += reserved.count_unreserved(history, *prefix_range(op.prefix))
+            count += reserved_keys.count_unreserved(history, *prefix_range(op.prefix))
         elif isinstance(op, DeleteRangeStep):
-            count += reserved.count_unreserved(history, op.start, op.end)
+            count += reserved_keys.count_unreserved(history, op.start, op.end)
         elif isinstance(op, TxnOp):
-            count += max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
+            count += max(
+                max_deleted_keys(history, reserved_keys, op.then), max_deleted_keys(history, reserved_keys, op.else_)
+            )
     return count
 
 
@@ -63,7 +65,7 @@ def next_delete_chunk(
     steps: list[WireStep] = []
     remaining_key_budget = max_keys
     while key is not None and remaining_key_budget > 0 and len(steps) < MAX_TXN_STEPS:
-        subprefix = _shortest_prefix(history, reserved, key, len(prefix) + 1, remaining_key_budget)
+        subprefix = _shortest_prefix_within_limit(history, reserved, key, len(prefix) + 1, remaining_key_budget)
         if subprefix is None:
             steps.append(DeleteOp(key).to_step(0))
             remaining_key_budget -= 1
@@ -82,7 +84,7 @@ def next_delete_chunk(
     return short_condition(field="create_revision", key=last_key, expected=create_revision), tuple(steps)
 
 
-def _shortest_prefix(
+def _shortest_prefix_within_limit(
     history: History, reserved: ReservedKeys, key: AnyKey, min_length: int, max_keys: int
 ) -> str | None:
     """Return the shortest prefix of `key` with at least `min_length` characters and at most `max_keys` keys.

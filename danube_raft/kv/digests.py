@@ -50,10 +50,10 @@ class Digests:
         self.requested_index = 0
         """Index of the last requested digest, or 0 if there is none."""
         self._reports: dict[int, dict[int, Report]] = {}
-        self._supported_level_by_node: dict[int, int] = {}
+        self._max_feature_level_by_node: dict[int, int] = {}
         """The highest feature level that each node supports, according to its last report."""
         self._indexes_with_new_reports: dict[int, None] = {}
-        """Indexes with reports that `pop_updated_indexes` has not returned yet."""
+        """Indexes with reports that `pop_indexes_with_new_reports` has not returned yet."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when a command requests or reports a digest, before the rest of its entry is applied."""
 
@@ -70,11 +70,11 @@ class Digests:
         reports = self._reports.get(index)
         if reports is not None and node_id not in reports:
             reports[node_id] = report
-            self._supported_level_by_node[node_id] = feature_level
+            self._max_feature_level_by_node[node_id] = feature_level
             self._indexes_with_new_reports[index] = None
             self.on_change()
 
-    def is_tracked(self, index: int) -> bool:
+    def accepts_reports_for_index(self, index: int) -> bool:
         """Whether reports for `index` are still recorded."""
         return index in self._reports
 
@@ -85,9 +85,9 @@ class Digests:
     def supported_level(self, index: int, members: Collection[int]) -> int:
         """Return the highest feature level that every member supports, or 1 until all have reported for `index`."""
         reports = self.reports_at(index)
-        return min(self._supported_level_by_node[node_id] if node_id in reports else 1 for node_id in members)
+        return min(self._max_feature_level_by_node[node_id] if node_id in reports else 1 for node_id in members)
 
-    def pop_updated_indexes(self) -> list[int]:
+    def pop_indexes_with_new_reports(self) -> list[int]:
         """The indexes that have new reports since the last call."""
         indexes, self._indexes_with_new_reports = list(self._indexes_with_new_reports), {}
         return indexes
@@ -95,9 +95,9 @@ class Digests:
 
 def compare_reports(reports: Mapping[int, Report], voters: Collection[int]) -> Verdict:
     """Compare the reports for one index to find the majority hash and the diverged nodes."""
-    voters_per_report = Counter(report for node_id, report in reports.items() if node_id in voters)
+    voter_count_by_report = Counter(report for node_id, report in reports.items() if node_id in voters)
     majority_hashes = {
-        report.format: report.sha256 for report, count in voters_per_report.items() if count > len(voters) // 2
+        report.format: report.sha256 for report, count in voter_count_by_report.items() if count > len(voters) // 2
     }
     distinct_reports = set(reports.values())
     diverged_node_ids = [
@@ -108,6 +108,7 @@ def compare_reports(reports: Mapping[int, Report], voters: Collection[int]) -> V
     has_mismatch = len({report.format for report in distinct_reports}) < len(distinct_reports)
     unreported_voter_count = sum(node_id not in reports for node_id in voters)
     is_majority_possible = (
-        not majority_hashes and max(voters_per_report.values(), default=0) + unreported_voter_count > len(voters) // 2
+        not majority_hashes
+        and max(voter_count_by_report.values(), default=0) + unreported_voter_count > len(voters) // 2
     )
     return Verdict(bool(majority_hashes), is_majority_possible, has_mismatch, tuple(sorted(diverged_node_ids)))

@@ -68,28 +68,30 @@ class EventIndex:
         compacted_event_count = self._compacted_event_count
         run_number = (start_position + compacted_event_count) // EVENTS_PER_RUN
         stop_position = min(stop_position, (run_number + 1) * EVENTS_PER_RUN - compacted_event_count)
-        run, work_units = self._sorted_runs.get(run_number), len(spans)
-        if run is None or run.end_event_number < stop_position + compacted_event_count:
-            run = self._sorted_runs[run_number] = self._build_run(run_number)
-            work_units += len(run.keys)
+        sorted_run, work_units = self._sorted_runs.get(run_number), len(spans)
+        if sorted_run is None or sorted_run.end_event_number < stop_position + compacted_event_count:
+            sorted_run = self._sorted_runs[run_number] = self._build_sorted_run(run_number)
+            work_units += len(sorted_run.keys)
         offsets: list[int] = []
         for span_start, span_end in spans:
-            first_match = bisect_left(run.keys, normalize_key(span_start))
-            end_match = (
-                len(run.keys) if span_end is None else bisect_left(run.keys, normalize_key(span_end), first_match)
+            match_start_index = bisect_left(sorted_run.keys, normalize_key(span_start))
+            match_end_index = (
+                len(sorted_run.keys)
+                if span_end is None
+                else bisect_left(sorted_run.keys, normalize_key(span_end), match_start_index)
             )
-            offsets += run.event_offsets[first_match:end_match]
+            offsets += sorted_run.event_offsets[match_start_index:match_end_index]
         if not offsets:
             return [], stop_position, work_units
-        run_position = run.first_event_number - compacted_event_count
+        run_start_position = sorted_run.first_event_number - compacted_event_count
         positions = [
-            run_position + offset
+            run_start_position + offset
             for offset in sorted(offsets)
-            if start_position <= run_position + offset < stop_position
+            if start_position <= run_start_position + offset < stop_position
         ]
         return positions, stop_position, work_units + len(offsets)
 
-    def _build_run(self, run_number: int) -> _SortedRun:
+    def _build_sorted_run(self, run_number: int) -> _SortedRun:
         start_position = max(0, run_number * EVENTS_PER_RUN - self._compacted_event_count)
         events = self.history.events[start_position : (run_number + 1) * EVENTS_PER_RUN - self._compacted_event_count]
         keys = [normalize_key(event[KEY]) for event in events]

@@ -88,7 +88,7 @@ class Selection:
             return False
         if self.options.span is not None and not contains(self.options.span, event[KEY]):
             return False
-        if self.options.latest and not history.is_newest(event):
+        if self.options.latest and not history.is_latest_event_of_key(event):
             return False
         return self.options.deletes if event[VALUE] is None else self.options.puts
 
@@ -131,7 +131,7 @@ def event_revision(event: records.WireEvent) -> int:
     return event[EVENT_RECORD][MOD_REVISION]
 
 
-def fit_frame(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
+def count_events_fitting_frame(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
     """Return how many of `events` fit in one frame (at least one), and whether the frame ends inside a revision."""
     event_count = 0
     for event in events:
@@ -202,13 +202,15 @@ def poll(
         event_index, selection, start_position, MAX_SCANNED_EVENTS, max_bytes
     )
     if is_revision_split:
-        position = _align_to_revision(history, selection, selected_events, position)
+        position = _align_to_revision_boundary(history, selection, selected_events, position)
     if position == len(history.events):
         return selected_events, history.revision, False, work_units
     return selected_events, history.events[position][MOD_REVISION] - 1, True, work_units
 
 
-def _align_to_revision(history: History, selection: Selection, selected_events: list[WireEvent], position: int) -> int:
+def _align_to_revision_boundary(
+    history: History, selection: Selection, selected_events: list[WireEvent], position: int
+) -> int:
     """Make `selected_events`, which was cut at `position`, end on a revision boundary, and return its position.
 
     The incomplete revision is dropped. If it is the only one, it is completed instead.

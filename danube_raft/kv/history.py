@@ -53,7 +53,7 @@ def _total_state_bytes(versions: Collection[Record]) -> int:
     return RECORD_OVERHEAD_BYTES * len(versions) + sum(map(len, map(_get_key, versions))) + sum(map(len, values))
 
 
-def _position_in_chain(chain: list[Record], version: Record) -> int:
+def _index_in_version_chain(chain: list[Record], version: Record) -> int:
     return bisect_left(chain, version[MOD_REVISION], key=_get_mod_revision)
 
 
@@ -184,7 +184,7 @@ class History:
 
     # ---------------------------------------------------------------- compaction
 
-    def next_compaction(self, max_events: int, max_bytes: int) -> int | None:
+    def next_compaction_revision(self, max_events: int, max_bytes: int) -> int | None:
         """Return the next revision to compact to, towards `max_events` and `max_bytes`, or None if none is due.
 
         Compaction is due when a limit is exceeded by a quarter, which amortizes its cost. If the cut would fall inside
@@ -231,14 +231,14 @@ class History:
         for chunk_start in range(0, drop_count, PROGRESS_INTERVAL_KEYS):
             if chunk_start:
                 self.report_progress()
-            self._trim_chains(
+            self._drop_superseded_versions(
                 self.events[chunk_start : min(drop_count, chunk_start + PROGRESS_INTERVAL_KEYS)], purged_keys
             )
         del self.events[:drop_count]
         self.compaction_revision = revision
         self._deleted_keys.remove_sorted(sorted(purged_keys))
 
-    def shrink_tables(self) -> None:
+    def shrink_hash_tables(self) -> None:
         """Reallocate the hash tables at their current size, because a dict does not shrink when keys are removed."""
         tables: tuple[dict[AnyKey, Any], ...] = (self.records, self.chains)
         for table in tables:
@@ -246,7 +246,7 @@ class History:
             table.clear()
             table.update(items)
 
-    def _trim_chains(self, dropped_events: list[Record], purged_keys: list[AnyKey]) -> None:
+    def _drop_superseded_versions(self, dropped_events: list[Record], purged_keys: list[AnyKey]) -> None:
         """Drop the versions that these events superseded. Adds keys with no version left to `purged_keys`.
 
         This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
@@ -280,13 +280,13 @@ class History:
         """
         if version_at_compaction[VALUE] is None:
             # The tombstone is dropped too, because a read that finds no version has the same result.
-            return 1 + _position_in_chain(chain, version_at_compaction)
+            return 1 + _index_in_version_chain(chain, version_at_compaction)
         if version_at_compaction is chain[0]:
             return 0
         return (
             len(chain)
             if version_at_compaction is self.records.get(version_at_compaction[KEY])
-            else _position_in_chain(chain, version_at_compaction)
+            else _index_in_version_chain(chain, version_at_compaction)
         )
 
     # ---------------------------------------------------------------- reading
@@ -318,7 +318,7 @@ class History:
         """
         self._check_revision_range(self.oldest_revision, revision, watchable)
 
-    def check_uncompacted(self, revision: int, watchable: bool = False) -> None:
+    def check_revision_not_compacted(self, revision: int, watchable: bool = False) -> None:
         """Like `check_revision`, but accept a revision in a gap."""
         self._check_revision_range(self.compaction_revision, revision, watchable)
 
@@ -349,13 +349,13 @@ class History:
         version = self._version_before(event[KEY], event[MOD_REVISION])
         return None if version is None or version[VALUE] is None else version
 
-    def is_newest(self, event: Record) -> bool:
+    def is_latest_event_of_key(self, event: Record) -> bool:
         """Whether a retained event is the latest change of its key."""
         if event[VALUE] is None:
             return event[KEY] not in self.records and self.chains[event[KEY]][-1] is event
         return self.records.get(event[KEY]) is event
 
-    def may_have_deleted(self, key: AnyKey, revision: int) -> bool:
+    def may_have_deleted_key_since(self, key: AnyKey, revision: int) -> bool:
         """Whether the absent `key` was deleted after `revision`. Also true if that revision is compacted."""
         chain = self.chains.get(key)
         return revision < self.compaction_revision or (chain is not None and chain[-1][MOD_REVISION] > revision)

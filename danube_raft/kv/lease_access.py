@@ -26,7 +26,7 @@ from danube_raft.wire.declarations import Operation
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
 
-KEY_CHECK_FEATURE_LEVEL = 4
+LEASE_KEY_PERMISSION_LEVEL = 4
 """The feature level from which the keys of every lease are checked."""
 
 
@@ -38,7 +38,7 @@ class LeaseAccess:
     def __init__(
         self, leases: Leases, users: Users, session: SessionId, feature_level: int, report_progress: Callable[[], None]
     ) -> None:
-        self._should_check_keys_of_own_leases = feature_level >= KEY_CHECK_FEATURE_LEVEL
+        self._should_check_keys_of_own_leases = feature_level >= LEASE_KEY_PERMISSION_LEVEL
         self._report_progress = report_progress
         self._leases = leases
         credential = users.by_key[session[SESSION_PUBLIC_KEY]] if isinstance(session, tuple) else None
@@ -64,12 +64,12 @@ class LeaseAccess:
         is_own_lease = lease.owner == credential.user
         if not (is_own_lease or credential.has_etcd_lease_rules):
             return None
-        skips_key_check = (
+        should_skip_key_permissions = (
             is_own_lease
             and not self._should_check_keys_of_own_leases
             and (credential.permissions.has_write_paths or not credential.has_etcd_lease_rules)
         )
-        if access is not None and not skips_key_check:
+        if access is not None and not should_skip_key_permissions:
             self._check_key_permissions(credential, lease, access)
         return lease
 
@@ -80,7 +80,7 @@ class LeaseAccess:
             raise LeaseNotFound(details=lease_id)
         return lease
 
-    def check_attachable(self, lease_id: int) -> None:
+    def check_can_attach_keys(self, lease_id: int) -> None:
         """Raise an error unless the sender may attach keys to this lease. Call this before each such put."""
         lease = self.get(lease_id)
         if lease.private:

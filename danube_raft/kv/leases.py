@@ -82,14 +82,14 @@ class Leases:
     @classmethod
     def restore(cls, next_id: int, leases: list[LeaseState]) -> Leases:
         """Build the lease table from the leases of a snapshot, whose IDs must be distinct."""
-        table = cls()
-        table.next_id = next_id
-        table._by_id = SortedDict((lease.id, lease) for lease in leases)
+        lease_table = cls()
+        lease_table.next_id = next_id
+        lease_table._by_id = SortedDict((lease.id, lease) for lease in leases)
         for lease in leases:
-            table._index_by_owner(lease)
-        table._deadline_heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
-        heapify(table._deadline_heap)
-        return table
+            lease_table._index_by_owner(lease)
+        lease_table._deadline_heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
+        heapify(lease_table._deadline_heap)
+        return lease_table
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -152,7 +152,7 @@ class Leases:
         if lease.deadline_ms < lease.heap_deadline_ms:
             self._push_deadline(lease)
 
-    def move_key(self, key: AnyKey, old_lease_id: int, new_lease_id: int) -> None:
+    def move_key_between_leases(self, key: AnyKey, old_lease_id: int, new_lease_id: int) -> None:
         """Detach `key` from lease `old_lease_id` and attach it to lease `new_lease_id`. An ID of 0 means no lease."""
         if old_lease_id != new_lease_id:
             if old_lease_id:

@@ -51,9 +51,11 @@ def read_queue(history: History, name: str) -> Sequence[Record]:
     keys = _list_keys_under_lock(history, name)
     if len(keys) > limits.MAX_KEYS_PER_LOCK:
         raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
-    suffix_offset = len(name) + 1
+    lease_id_offset = len(name) + 1
     waiters = [
-        key for key in keys if isinstance(key, str) and key[suffix_offset:].isascii() and key[suffix_offset:].isdigit()
+        key
+        for key in keys
+        if isinstance(key, str) and key[lease_id_offset:].isascii() and key[lease_id_offset:].isdigit()
     ]
     return sorted([history.records[key] for key in waiters], key=waiter_sort_key)
 

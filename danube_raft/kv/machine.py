@@ -42,13 +42,13 @@ from danube_raft.kv.history import History
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_queue_capacity, waiter_key
-from danube_raft.kv.quota import find_renewed_lease, steps_need_space
+from danube_raft.kv.quota import find_lease_renewed_by_put, txn_steps_consume_quota
 from danube_raft.kv.record import Record, next_version
-from danube_raft.kv.reserved import reserved_keys_at
+from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.results import (
     ALARM_ACTIVE,
     RESERVED_KEY,
-    RESULT_FIELDS,
+    RESULT_FIELDS_INDEX,
     Result,
     iter_records,
     rejection_result,
@@ -56,7 +56,7 @@ from danube_raft.kv.results import (
 )
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.transaction import TxnDraft, allocate_id_block, read_limits
-from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
+from danube_raft.kv.user_copies import create_user_record_copies, find_user_record_copies, user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
 from danube_raft.wire import cluster_operations as cluster_ops
@@ -109,7 +109,7 @@ class Machine:
 
     def __init__(self) -> None:
         self.history = History()
-        self.reserved = reserved_keys_at(1)
+        self.reserved = reserved_keys_for_level(1)
         self.users = Users()
         """An index derived from the user records. It also owns the accounts."""
         self.leases = Leases()
@@ -171,10 +171,10 @@ class Machine:
         self.sessions.drop_idle(self.cluster_ms)
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:
-                node, boot_epoch, seq = entry.origin
-                if (boot_epoch, seq) <= self.origins.get(node, (0, 0)):
+                node, boot_epoch, batch_sequence_number = entry.origin
+                if (boot_epoch, batch_sequence_number) <= self.origins.get(node, (0, 0)):
                     return None
-                self.origins[node] = (boot_epoch, seq)
+                self.origins[node] = (boot_epoch, batch_sequence_number)
             self._is_store_full = self.state_bytes >= limits.MAX_STATE_BYTES
             return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
@@ -190,10 +190,10 @@ class Machine:
     def _apply_command(self, command: Command | None) -> Result:
         if command is None:
             return rejection_result(InvalidArgument(), self.history.revision)
-        op_name, session, serial, low_water = command[:ARGUMENTS]
+        op_name, session, request_serial, low_water_serial = command[:ARGUMENTS]
         try:
-            if serial:
-                cached_result = self.sessions.deduplicate(session, serial, low_water, self.cluster_ms)
+            if request_serial:
+                cached_result = self.sessions.deduplicate(session, request_serial, low_water_serial, self.cluster_ms)
                 if cached_result is not None:
                     return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)
         except (Rejected, StaleSerial) as error:
@@ -210,8 +210,8 @@ class Machine:
             result = (STATUS_OK, self.history.revision, result_fields)
         except Rejected as error:
             result = rejection_result(error, self.history.revision)
-        if serial:
-            self.sessions.cache_result(session, serial, result, self.cluster_ms)
+        if request_serial:
+            self.sessions.cache_result(session, request_serial, result, self.cluster_ms)
         return result
 
     def cached_result(self, command: Command) -> Result | None:
@@ -228,7 +228,7 @@ class Machine:
         The keys are taken from the records, because the retried command could name different keys.
         """
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
-        keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[RESULT_FIELDS]))
+        keys = (to_key(key_bytes(record[KEY])) for record in iter_records(cached_result[RESULT_FIELDS_INDEX]))
         is_readable = all(self.users.can_read(session[SESSION_PUBLIC_KEY], key) for key in keys)
         return cached_result if is_readable else without_records(cached_result)
 
@@ -240,10 +240,10 @@ class Machine:
         self._check_not_reserved(key)
         self._check_space()
         if lease:
-            self._lease_access().check_attachable(lease)
+            self._lease_access().check_can_attach_keys(lease)
         old_record = history.records.get(key)
         if lease or (old_record is not None and old_record[LEASE]):
-            self.leases.move_key(key, 0 if old_record is None else old_record[LEASE], lease)
+            self.leases.move_key_between_leases(key, 0 if old_record is None else old_record[LEASE], lease)
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         record = next_version(old_record, key, op.value, history.revision + 1, lease, self.wall_ms)
         history.put(old_record, record)
@@ -254,7 +254,7 @@ class Machine:
         key, value, ttl_ms = op.key, op.value, op.ttl_ms
         self._check_not_reserved(key)
         old_record = self.history.records.get(key)
-        lease = find_renewed_lease(self.history, self.leases, key, value)
+        lease = find_lease_renewed_by_put(self.history, self.leases, key, value)
         if old_record is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
             return key_ops.PutWithTtlResult(
@@ -314,30 +314,32 @@ class Machine:
 
     @TxnOp.handler(_handlers)
     def _apply_txn(self, op: TxnOp) -> TxnResult:
-        draft = TxnDraft(self.history, self.feature_level, self.wall_ms)
-        succeeded = draft.evaluate_conditions(op.compare)
+        txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms)
+        succeeded = txn_draft.evaluate_conditions(op.compare)
         steps = op.then if succeeded else op.else_
-        if steps_need_space(steps):
+        if txn_steps_consume_quota(steps):
             self._check_space()
-        results = draft.execute_steps(steps)
-        for lease in draft.leases:
-            self._lease_access().check_attachable(lease)
+        results = txn_draft.execute_steps(steps)
+        for lease in txn_draft.leases:
+            self._lease_access().check_can_attach_keys(lease)
         # No rejection is possible from here on.
         revision = self.history.revision + 1
-        for change, record in draft.changes.items():
+        for change, record in txn_draft.changes.items():
             if record is None:
-                self._delete_keys(draft.deleted_keys(change), revision)
+                self._delete_keys(txn_draft.deleted_keys(change), revision)
             else:
                 old_record = self.history.records.get(record[KEY])
-                self.leases.move_key(record[KEY], 0 if old_record is None else old_record[LEASE], record[LEASE])
+                self.leases.move_key_between_leases(
+                    record[KEY], 0 if old_record is None else old_record[LEASE], record[LEASE]
+                )
                 self.history.put(old_record, record)
         return TxnResult(succeeded, results)
 
     @lease_ops.LockOp.handler(_handlers)
     def _enqueue_lock_waiter(self, op: lease_ops.LockOp) -> lease_ops.LockResult:
         """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
-        name, lease, value, seen_revision = op.name, op.lease, op.value, op.seen
-        self._lease_access().check_attachable(lease)
+        name, lease, value, client_seen_revision = op.name, op.lease, op.value, op.seen
+        self._lease_access().check_can_attach_keys(lease)
         key = waiter_key(name, lease)
         if key_size(key) > MAX_KEY_BYTES:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
@@ -347,17 +349,17 @@ class Machine:
         if old_record is None or old_record[LEASE] != lease or old_record[VALUE] != value:
             self._check_space()
             if old_record is None:
-                if seen_revision and self.history.may_have_deleted(key, seen_revision):
+                if client_seen_revision and self.history.may_have_deleted_key_since(key, client_seen_revision):
                     # The client may have left the queue since it sent this, and would hold the lock unknowingly.
                     raise Timeout
                 check_queue_capacity(self.history, name)
-            self.leases.move_key(key, 0 if old_record is None else old_record[LEASE], lease)
+            self.leases.move_key_between_leases(key, 0 if old_record is None else old_record[LEASE], lease)
             self._write_record(key, old_record, value, lease)
         return lease_ops.LockResult(fencing_token=self.history.records[key][CREATE_REVISION])
 
     @key_ops.CompactOp.handler(_handlers)
     def _compact(self, op: key_ops.CompactOp) -> key_ops.CompactResult:
-        self.history.check_uncompacted(op.revision)
+        self.history.check_revision_not_compacted(op.revision)
         if op.strict and op.revision == self.history.compaction_revision:
             raise Compacted(details=op.revision)
         self.history.compact(op.revision)
@@ -409,8 +411,8 @@ class Machine:
         if op.enabled:
             self._check_space()
             self.has_user_copies = True
-            return user_ops.UserCopiesResult(create_copies(history, user_names, self.wall_ms))
-        copy_keys = find_copies(history, user_names) if self.has_user_copies else []
+            return user_ops.UserCopiesResult(create_user_record_copies(history, user_names, self.wall_ms))
+        copy_keys = find_user_record_copies(history, user_names) if self.has_user_copies else []
         self.has_user_copies = False
         return user_ops.UserCopiesResult(len(self._delete_keys(copy_keys, history.revision + 1)))
 
@@ -459,9 +461,9 @@ class Machine:
         _, max_bytes = read_limits(self.feature_level)
         if any(total_key_bytes > max_bytes for total_key_bytes in accumulate(map(key_size, keys))):
             raise RequestTooLarge
-        lease_row = self._describe_lease(lease)
+        lease_info = self._describe_lease(lease)
         return lease_ops.LeaseTimeToLiveResult(
-            lease_row.ttl_ms, lease_row.remaining_ms, lease_row.key_count, tuple(sorted(keys))
+            lease_info.ttl_ms, lease_info.remaining_ms, lease_info.key_count, tuple(sorted(keys))
         )
 
     @lease_ops.LeaseListOp.handler(_handlers)
@@ -519,7 +521,7 @@ class Machine:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)
         if level > self.feature_level:
-            reserved_keys_at(level).migrate_records(
+            reserved_keys_for_level(level).migrate_users_and_counters(
                 self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
             )
             if self.feature_level < 4 <= level:
@@ -533,7 +535,7 @@ class Machine:
 
     def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
-        self.reserved, self.feature_level = reserved_keys_at(level), level
+        self.reserved, self.feature_level = reserved_keys_for_level(level), level
         if level >= 3:
             self.users.attach_accounts(self.users.accounts)
 
@@ -559,7 +561,9 @@ class Machine:
     def _user_record_keys(self, name: str) -> list[AnyKey]:
         if self.feature_level < 4:
             return self.reserved.user_record_keys(self.history, name)
-        return keys_to_write(self.history, name) if self.has_user_copies else [arguments.USERS_PREFIX + name]
+        return (
+            user_record_keys_to_write(self.history, name) if self.has_user_copies else [arguments.USERS_PREFIX + name]
+        )
 
     def _write_user(self, name: str, user: User) -> int:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""

@@ -72,10 +72,10 @@ def _spans_cover(spans: Sequence[Span], requirement: RequiredPermission) -> bool
     start: AnyKey = requirement.key
     if requirement.is_prefix:
         start, end = prefix_span(start, *(requirement.span or ()))
-    position = bisect_right(spans, start or _SMALLEST_KEY, key=_span_start)
-    if not position:
+    next_span_index = bisect_right(spans, start or _SMALLEST_KEY, key=_span_start)
+    if not next_span_index:
         return False
-    span_end = spans[position - 1][1]
+    span_end = spans[next_span_index - 1][1]
     if span_end is None:
         return True
     return end is not None and end <= span_end if requirement.is_prefix else start < span_end
@@ -101,13 +101,13 @@ class EffectivePermissions:
 
     @cached_property
     def _readable_spans(self) -> list[Span]:
-        return self._merge_spans(self.read, WRITE_ACCESS)
+        return self._merge_path_and_role_spans(self.read, WRITE_ACCESS)
 
     @cached_property
     def _writable_spans(self) -> list[Span]:
-        return self._merge_spans(self.write, READ_ACCESS)
+        return self._merge_path_and_role_spans(self.write, READ_ACCESS)
 
-    def _merge_spans(self, paths: PathSet, excluded_access: str) -> list[Span]:
+    def _merge_path_and_role_spans(self, paths: PathSet, excluded_access: str) -> list[Span]:
         if self.roles is None:
             return []
         role_spans = [

@@ -37,7 +37,7 @@ class PrefixTable(Generic[T]):
         """Add an item under distinct prefixes."""
         for prefix in map(normalize_key, prefixes):
             self._items_by_prefix.setdefault(prefix, {})[item] = None
-            self._update_length_count(len(prefix), 1)
+            self._update_prefix_length_count(len(prefix), 1)
 
     def remove(self, item: T, prefixes: Iterable[AnyKey]) -> None:
         """Remove an item from the prefixes that it was added under."""
@@ -46,9 +46,9 @@ class PrefixTable(Generic[T]):
             del items[item]
             if not items:
                 del self._items_by_prefix[prefix]
-            self._update_length_count(len(prefix), -1)
+            self._update_prefix_length_count(len(prefix), -1)
 
-    def _update_length_count(self, length: int, delta: int) -> None:
+    def _update_prefix_length_count(self, length: int, delta: int) -> None:
         counts = self._prefix_count_by_length
         counts[length] += delta
         if not counts[length]:

@@ -25,9 +25,9 @@ def needs_space(history: History, leases: Leases, op: Operation[Any]) -> bool:
     """Whether a write needs more space, according to this replica's state."""
     match op:
         case PutWithTtlOp():
-            return find_renewed_lease(history, leases, op.key, op.value) is None
+            return find_lease_renewed_by_put(history, leases, op.key, op.value) is None
         case TxnOp():
-            return steps_need_space(op.then + op.else_)
+            return txn_steps_consume_quota(op.then + op.else_)
         case UserCopiesOp():
             return op.enabled
         case LockOp():
@@ -35,19 +35,19 @@ def needs_space(history: History, leases: Leases, op: Operation[Any]) -> bool:
     return op.declaration.needs_space
 
 
-def steps_need_space(steps: Branch) -> bool:
+def txn_steps_consume_quota(steps: Branch) -> bool:
     """Whether any of these transaction steps needs more space."""
     for step in steps:
         if step[STEP_NAME] == TXN:
             txn = parse_nested_txn(step)
-            if steps_need_space(txn.then + txn.else_):
+            if txn_steps_consume_quota(txn.then + txn.else_):
                 return True
         elif STEPS[step[STEP_NAME]].needs_space:
             return True
     return False
 
 
-def find_renewed_lease(history: History, leases: Leases, key: AnyKey, value: bytes) -> LeaseState | None:
+def find_lease_renewed_by_put(history: History, leases: Leases, key: AnyKey, value: bytes) -> LeaseState | None:
     """Return the private lease that a `put_with_ttl` merely renews because the value is unchanged, or None."""
     old_record = history.records.get(key)
     lease = None if old_record is None or old_record[VALUE] != value else leases.get(old_record[LEASE])

@@ -103,7 +103,7 @@ def get(history: History, key: AnyKey, revision: int | None = None) -> Record | 
 
 def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys_only: bool = False) -> ReadPage:
     """One page of records. Raises Compacted, FutureRevision, or InvalidArgument for a bad token."""
-    revision, keys = _start_scan(history, query)
+    revision, keys = _resolve_revision_and_keys(history, query)
     max_records = min(page_limits.max_records, query.limit) if query.limit else page_limits.max_records
     max_visited_keys, max_bytes = page_limits.max_visited_keys, page_limits.max_bytes
     is_current_revision = revision == history.revision
@@ -143,7 +143,7 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
         total, work_units = count_keys_at(history, query.span, revision, page_limits.max_count_keys)
         if total is not None:
             return ReadPage([], None, revision, total, work_units)
-    revision, keys = _start_scan(history, query)
+    revision, keys = _resolve_revision_and_keys(history, query)
     max_count = min(page_limits.max_records, query.limit or page_limits.max_records)
     keys_visited = count = 0
     for keys_visited, key in enumerate(keys, 1):
@@ -155,7 +155,7 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
     return ReadPage([], None, revision, count, keys_visited)
 
 
-def _start_scan(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyKey]]:
+def _resolve_revision_and_keys(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyKey]]:
     """The revision of the page, and the keys that it may contain, in order."""
     start, end = query.start, query.end
     revision = history.revision if query.revision is None else query.revision
@@ -163,13 +163,13 @@ def _start_scan(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyK
     if query.token is not None:
         revision, key = _decode_token(query)
     history.check_revision(revision)
-    list_keys = history.keys if revision == history.revision else history.retained_keys
+    iterate_keys = history.keys if revision == history.revision else history.retained_keys
     if key is None:
-        return revision, list_keys(start, end, query.reverse)
+        return revision, iterate_keys(start, end, query.reverse)
     if query.reverse:
         # A reversed page continues at `key` itself, but the upper bound is exclusive.
-        return revision, list_keys(start, next_key(key), True)
-    return revision, list_keys(key, end)
+        return revision, iterate_keys(start, next_key(key), True)
+    return revision, iterate_keys(key, end)
 
 
 # ---------------------------------------------------------------- continue tokens
@@ -232,7 +232,7 @@ def with_continue_token(request: Request, token: bytes) -> Request:
     return replace_operation(request, op._replace(token=token))
 
 
-def _page_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) -> ReadOutcome:
+def _to_read_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) -> ReadOutcome:
     return op.result_to_wire(result), page.keys_visited, page.size_bytes, None if page.count else page.token
 
 
@@ -250,9 +250,9 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
 
 
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
-    draft = ReadTxnDraft(history, page_limits.max_count_keys)
-    result = draft.execute_txn(op)
-    return result, draft.records_visited + count_branch_items(op.then + op.else_), draft.bytes_returned, None
+    txn_draft = ReadTxnDraft(history, page_limits.max_count_keys)
+    result = txn_draft.execute_txn(op)
+    return result, txn_draft.records_visited + count_branch_items(op.then + op.else_), txn_draft.bytes_returned, None
 
 
 def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcome:
@@ -267,17 +267,17 @@ def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcom
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
-    return _page_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
+    return _to_read_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
 
 
 def _get_children(history: History, op: GetChildrenOp, page_limits: PageLimits) -> ReadOutcome:
     query = RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision)
     page = read_page(history, query, page_limits, keys_only=True)
     keys = [record[KEY] for record in page.records]
-    return _page_outcome(page, op, GetChildrenResult(keys, page.token, page.revision))
+    return _to_read_outcome(page, op, GetChildrenResult(keys, page.token, page.revision))
 
 
 def _get_bulk(history: History, op: GetBulkOp, page_limits: PageLimits) -> ReadOutcome:
     page = read_page(history, RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision), page_limits)
     rows = [(record[KEY], record[VALUE], record[VERSION]) for record in page.records]
-    return _page_outcome(page, op, GetBulkResult(rows, page.token, page.revision))
+    return _to_read_outcome(page, op, GetBulkResult(rows, page.token, page.revision))

@@ -33,7 +33,7 @@ from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import MAX_INTEGER
 
-REVISION_AND_ID_BUMP: Final = 1 << 32
+REVISION_AND_ID_INCREMENT: Final = 1 << 32
 """How far revisions and IDs advance. To get that far beyond this state, the old cluster would need 10,000 changes per
 second for five days."""
 
@@ -44,13 +44,16 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     Raises InvalidArgument if the revisions or lease IDs cannot advance any further.
     """
     old_history = machine.history
-    revision, next_lease_id = old_history.revision + REVISION_AND_ID_BUMP, machine.leases.next_id + REVISION_AND_ID_BUMP
-    if max(revision, next_lease_id) > MAX_INTEGER - REVISION_AND_ID_BUMP:
+    revision, next_lease_id = (
+        old_history.revision + REVISION_AND_ID_INCREMENT,
+        machine.leases.next_id + REVISION_AND_ID_INCREMENT,
+    )
+    if max(revision, next_lease_id) > MAX_INTEGER - REVISION_AND_ID_INCREMENT:
         raise InvalidArgument("the store has been recovered too often: its revisions or lease IDs are exhausted")
     records = {key: old_history.records[key] for key in old_history.keys("", None)}
     for key in old_history.keys(*prefix_range(COUNTERS_PREFIX)):
         if machine.reserved.covers(old_history, key):
-            records[key] = _bump_counter(records[key], revision)
+            records[key] = _advance_id_counter(records[key], revision)
     machine.history = History.restore(revision, revision, records, {}, [])
     machine.leases.next_id = next_lease_id
     if not is_feature_level_pinned(machine.history, machine.feature_level):
@@ -63,9 +66,9 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     machine.unconfirmed_members = set()
 
 
-def _bump_counter(counter: Record, revision: int) -> Record:
-    """The record of a counter, advanced by `REVISION_AND_ID_BUMP` at `revision`."""
+def _advance_id_counter(counter: Record, revision: int) -> Record:
+    """The record of a counter, advanced by `REVISION_AND_ID_INCREMENT` at `revision`."""
     key, value, create_revision, _, version, lease, created_at_ms = counter
     assert value is not None
-    last_id = min(int(value) + REVISION_AND_ID_BUMP, MAX_INTEGER)
+    last_id = min(int(value) + REVISION_AND_ID_INCREMENT, MAX_INTEGER)
     return key, b"%d" % last_id, create_revision, revision, version + 1, lease, created_at_ms

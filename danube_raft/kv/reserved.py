@@ -23,17 +23,17 @@ from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import (
-    COUNTER_MARKS_PREFIX,
+    COUNTER_MARKER_KEYS_PREFIX,
     COUNTERS_PREFIX,
     HOLD_FEATURE_LEVEL_KEY,
+    LEGACY_USERS_PREFIX,
     RESERVED_PREFIXES,
-    USER_COPIES_PREFIX,
     USERS_PREFIX,
 )
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, prefix_end, prefix_range, to_key
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, VALUE
 
-_RESERVABLE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
+_RESERVABLE_PREFIXES: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, LEGACY_USERS_PREFIX)
 """Only keys with one of these prefixes can be reserved."""
 _ENCODED_RESERVABLE_PREFIXES: Final = tuple(map(str.encode, _RESERVABLE_PREFIXES))
 
@@ -70,17 +70,19 @@ class ReservedKeys:
 
     def count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Count the reserved keys in [start, end)."""
-        total = sum([history.count(*_clip_to_prefix(prefix, start, end)) for prefix in self._prefixes])
+        total = sum([history.count(*_clip_range_to_prefix(prefix, start, end)) for prefix in self._prefixes])
         if self._counter_mark_prefix:
-            counters_start, counters_end = _clip_to_prefix(COUNTERS_PREFIX, start, end)
+            counters_start, counters_end = _clip_range_to_prefix(COUNTERS_PREFIX, start, end)
             total += (
-                history.count(self._to_counter_mark_bound(counters_start), self._to_counter_mark_bound(counters_end))
+                history.count(
+                    self._to_marker_key_range_bound(counters_start), self._to_marker_key_range_bound(counters_end)
+                )
                 if counters_start < counters_end
                 else 0
             )
         return total
 
-    def _to_counter_mark_bound(self, bound: AnyKey) -> AnyKey:
+    def _to_marker_key_range_bound(self, bound: AnyKey) -> AnyKey:
         """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
         if not has_prefix(bound, COUNTERS_PREFIX):
             return prefix_end(self._counter_mark_prefix) or ""
@@ -103,21 +105,25 @@ class ReservedKeys:
 
     def user_record_keys(self, history: History, name: str) -> list[AnyKey]:
         """Return a user's record key and the key of its copy, sorted. A copy that a client changed is omitted."""
-        record_key, copy_key = self.user_prefix + name, USER_COPIES_PREFIX + name
+        record_key, copy_key = self.user_prefix + name, LEGACY_USERS_PREFIX + name
         record, copy_record = history.records.get(record_key), history.records.get(copy_key)
         if record is None or copy_record is None:
-            is_copied = record is copy_record
+            is_copy_in_sync = record is copy_record
         else:
-            is_copied = (copy_record[VALUE], copy_record[LEASE]) == (record[VALUE], 0)
-        return [record_key, copy_key] if is_copied and record_key != copy_key else [record_key]
+            is_copy_in_sync = (copy_record[VALUE], copy_record[LEASE]) == (record[VALUE], 0)
+        return [record_key, copy_key] if is_copy_in_sync and record_key != copy_key else [record_key]
 
-    def migrate_records(self, history: History, old_layout: ReservedKeys, users: list[str], wall_ms: int) -> None:
+    def migrate_users_and_counters(
+        self, history: History, old_reserved_keys: ReservedKeys, users: list[str], wall_ms: int
+    ) -> None:
         """Create this level's records in one revision. Raises InvalidArgument if other keys occupy their prefixes."""
-        if old_layout is self:
+        if old_reserved_keys is self:
             return
-        if count_internal_keys(history):
+        if count_reserved_prefix_keys(history):
             raise InvalidArgument(details=RESERVED_KEY)
-        new_values = {self.user_prefix + name: history.records[old_layout.user_prefix + name][VALUE] for name in users}
+        new_values = {
+            self.user_prefix + name: history.records[old_reserved_keys.user_prefix + name][VALUE] for name in users
+        }
         for key in history.keys(*prefix_range(COUNTERS_PREFIX)):
             counter_mark_key = self.counter_mark_key(str(key).removeprefix(COUNTERS_PREFIX))
             if counter_mark_key is not None:
@@ -133,36 +139,36 @@ def client_view(history: History, record: Record) -> Record:
     The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
     changed."""
     key = record[KEY]
-    if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKS_PREFIX):
+    if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKER_KEYS_PREFIX):
         return record
     return (
         (key, b"{}", *record[CREATE_REVISION:])
-        if COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKS_PREFIX) in history.records
+        if COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKER_KEYS_PREFIX) in history.records
         else record
     )
 
 
-def count_internal_keys(history: History) -> int:
+def count_reserved_prefix_keys(history: History) -> int:
     """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
     return sum([history.count(*prefix_range(prefix)) for prefix in RESERVED_PREFIXES])
 
 
 def is_feature_level_pinned(history: History, level: int) -> bool:
     """Whether keys keep the cluster at its feature level `level`."""
-    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and count_internal_keys(history) > 0)
+    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and count_reserved_prefix_keys(history) > 0)
 
 
-def _clip_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
+def _clip_range_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
     """The part of a span that is below `prefix`."""
     upper_bound = prefix_end(prefix)
     assert upper_bound is not None
     return max(start, prefix), upper_bound if end is None else min(end, upper_bound)
 
 
-_LEVEL_1_RESERVED_KEYS = ReservedKeys((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
-_LEVEL_2_RESERVED_KEYS = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
+_LEVEL_1_RESERVED_KEYS = ReservedKeys((COUNTERS_PREFIX, LEGACY_USERS_PREFIX), LEGACY_USERS_PREFIX, "")
+_LEVEL_2_RESERVED_KEYS = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX)
 
 
-def reserved_keys_at(level: int) -> ReservedKeys:
+def reserved_keys_for_level(level: int) -> ReservedKeys:
     """Return the reserved keys of a feature level."""
     return _LEVEL_1_RESERVED_KEYS if level < 2 else _LEVEL_2_RESERVED_KEYS

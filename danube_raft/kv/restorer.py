@@ -25,7 +25,7 @@ from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record, tombstone
-from danube_raft.kv.reserved import reserved_keys_at
+from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
     FORMAT,
@@ -34,12 +34,12 @@ from danube_raft.kv.snapshot import (
     SECTION_NAMES,
     ClusterSection,
     SnapshotHeader,
-    cluster_item_count,
+    cluster_section_field_count,
     section_count,
 )
 from danube_raft.kv.users import Users
 from danube_raft.wire import codec
-from danube_raft.wire.byte_key import AnyKey, unpacked_key
+from danube_raft.wire.byte_key import AnyKey, key_from_msgpack_value
 from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.records import KEY, VALUE
 
@@ -57,7 +57,7 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
     nonempty_chunks = (chunk for chunk in chunks if chunk)
     first_chunk = next(nonempty_chunks, b"\0")
     if first_chunk[0] != FORMAT:
-        _reject_format(first_chunk[0])
+        _raise_unsupported_format(first_chunk[0])
     decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
         decoded_objects = list(chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))))
@@ -72,7 +72,7 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
         ) from error
 
 
-def _reject_format(format_version: int) -> None:
+def _raise_unsupported_format(format_version: int) -> None:
     if format_version == 0:
         raise Corrupt("the snapshot is empty or zeroed")
     raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
@@ -85,9 +85,9 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
     sections: list[list[_Block]] = [[] for _ in SECTION_NAMES]
     for section, block in blocks:
         sections[section].append(block)
-    absent_section_counts = (0,) * (len(SECTION_NAMES) - section_count(header.feature_level))
+    zeros_for_absent_sections = (0,) * (len(SECTION_NAMES) - section_count(header.feature_level))
     for name, section_blocks, expected_count in zip(
-        SECTION_NAMES, sections, (*header.counts, *absent_section_counts), strict=True
+        SECTION_NAMES, sections, (*header.counts, *zeros_for_absent_sections), strict=True
     ):
         item_count = sum(map(len, section_blocks))
         expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
@@ -104,13 +104,13 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
         events,
         leases,
         lease_keys,
-        origins,
+        last_batch_ids,
         sessions,
         results,
         alarms,
         accounts,
         roles,
-        cluster_items,
+        cluster_section_items,
     ) = (chain.from_iterable(with_progress(section_blocks)) for section_blocks in sections)
     records = {record[KEY]: record for record in map(_restore_record, current_records)}
     machine = Machine()
@@ -120,18 +120,20 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
     cluster_section = (
-        _parse_cluster_section(list(cluster_items), header.feature_level) if header.feature_level >= 3 else None
+        _parse_cluster_section(list(cluster_section_items), header.feature_level) if header.feature_level >= 3 else None
     )
     gap_revision = 0 if cluster_section is None else cluster_section.oldest_revision
     machine.history = _restore_history(header, records, past_versions, events, gap_revision)
-    machine.reserved = reserved_keys_at(header.feature_level)
+    machine.reserved = reserved_keys_for_level(header.feature_level)
     machine.users = Users.from_history(machine.history, machine.reserved.user_prefix)
     if cluster_section is not None:
-        _restore_cluster(machine, accounts, roles, cluster_section)
+        _restore_cluster_section(machine, accounts, roles, cluster_section)
     machine.leases = _restore_leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _restore_sessions(sessions, results)
     machine.alarms = Alarms(alarms)
-    machine.origins = {node: (boot_epoch, seq) for node, boot_epoch, seq in origins}
+    machine.origins = {
+        node: (boot_epoch, batch_sequence_number) for node, boot_epoch, batch_sequence_number in last_batch_ids
+    }
     restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
     expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
     expect(restored_sizes == expected_sizes, f"the sizes of the state are {restored_sizes}, not {expected_sizes}")
@@ -139,12 +141,12 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
 
 
 def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSection:
-    expected_count = cluster_item_count(feature_level)
+    expected_count = cluster_section_field_count(feature_level)
     expect(len(items) == expected_count, f"section 'cluster' has {len(items)} items, not {expected_count}")
     return ClusterSection(*items)
 
 
-def _restore_cluster(
+def _restore_cluster_section(
     machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection
 ) -> None:
     """Restore the accounts, the roles and the items of the cluster section."""
@@ -158,7 +160,7 @@ def _restore_cluster(
 def _restore_record(fields: Any) -> Record:
     """Convert a decoded record to its in-memory form. A key that is not valid UTF-8 is decoded as plain bytes."""
     key, *other_fields = fields
-    return fields if type(key) is str else (unpacked_key(key), *other_fields)
+    return fields if type(key) is str else (key_from_msgpack_value(key), *other_fields)
 
 
 def _restore_history(
@@ -172,7 +174,7 @@ def _restore_history(
 
     def intern_key(key: Any) -> AnyKey:
         """The object that all versions of this key share."""
-        decoded_key = unpacked_key(key)
+        decoded_key = key_from_msgpack_value(key)
         record = records.get(decoded_key)
         return deleted_keys.setdefault(decoded_key, decoded_key) if record is None else record[KEY]
 
@@ -217,8 +219,8 @@ def _restore_sessions(session_items: Iterable[Any], results: Iterator[Any]) -> S
         (
             client_id,
             last_used_ms,
-            low_water,
-            {serial: tuple(result) for serial, *result in islice(results, result_count)},
+            low_water_serial,
+            {request_serial: tuple(result) for request_serial, *result in islice(results, result_count)},
         )
-        for client_id, last_used_ms, low_water, result_count in session_items
+        for client_id, last_used_ms, low_water_serial, result_count in session_items
     )

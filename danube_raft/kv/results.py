@@ -26,8 +26,8 @@ Result: TypeAlias = tuple[int, int, WireArray]
 """(status, store revision after the command, result fields)
 
 The only field of an error is its details. Fields are plain values, or tuples of them to any depth, such as a record."""
-RESULT_STATUS: Final = 0
-RESULT_FIELDS: Final = 2
+RESULT_STATUS_INDEX: Final = 0
+RESULT_FIELDS_INDEX: Final = 2
 
 VALUE_OVERHEAD_BYTES = 40
 """Memory charged for each value in a nested field, in addition to the length of a string. It is chosen so that a record
@@ -76,7 +76,7 @@ _MESSAGES_BY_DETAILS = {
     accounts.NO_ROOT_USER: "enabling authentication requires the user root: add it first",
     accounts.NO_ROOT_ROLE: "enabling authentication requires the user root to have the role root: grant it first",
     accounts.ROOT_REQUIRED: "the user root and its role root must exist while authentication is enabled",
-    accounts.MEMBER_EXPOSED: EXPOSED_NODE_MESSAGE,
+    accounts.MEMBER_ALLOWS_ANONYMOUS_ACCESS: EXPOSED_NODE_MESSAGE,
     accounts.ACCOUNT_LIMIT_REACHED: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, "
     f"{limits.MAX_ROLES} roles, {limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS_PER_ROLE} "
     "permissions per role",
@@ -92,7 +92,7 @@ def rejection_result(error: errors.DanubeRaftError, revision: int) -> Result:
     return error.code, revision, (error.details,)
 
 
-def nested_field_bytes(fields: WireArray) -> int:
+def tuple_fields_size_bytes(fields: WireArray) -> int:
     """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none."""
     return sum([_value_bytes(field) for field in fields if type(field) is tuple])
 

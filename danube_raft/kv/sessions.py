@@ -31,12 +31,12 @@ from typing import Final, final
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
-from danube_raft.kv.results import RESULT_FIELDS, Result, nested_field_bytes, without_records
+from danube_raft.kv.results import RESULT_FIELDS_INDEX, Result, tuple_fields_size_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 
-ACCESS_KEY_LIMIT_DETAILS = "share"
+SESSION_LIMIT_ERROR_DETAILS = "share"
 """Rejection details for an access key that has reached its session limit. Must never change."""
 
 CompactSession = tuple[int, int, Result]
@@ -46,9 +46,9 @@ serial, and the result contains no records.
 Between commands, a session is a tuple if and only if `_to_compact_session` converts it to one. Its form therefore
 depends only on its content, and is the same on a replica that has loaded a snapshot. This matters because the two forms
 free the previous result at different points, which can determine whether a put still fits into a full store."""
-_LAST_USED_MS_FIELD: Final = 0
-_SERIAL_FIELD: Final = 1
-_RESULT_FIELD: Final = 2
+_LAST_USED_MS_INDEX: Final = 0
+_REQUEST_SERIAL_INDEX: Final = 1
+_CACHED_RESULT_INDEX: Final = 2
 
 
 @final
@@ -92,9 +92,9 @@ class Sessions:
     @classmethod
     def restore(cls, sessions: Iterable[tuple[SessionId, int, int, dict[int, Result]]]) -> Sessions:
         """Build the sessions from a snapshot, in the form that `export` yields. Their sizes are recomputed."""
-        table = cls()
-        table._insert(sessions)
-        return table
+        session_table = cls()
+        session_table._insert(sessions)
+        return session_table
 
     def _insert(self, sessions: Iterable[tuple[SessionId, int, int, dict[int, Result]]]) -> None:
         for session_id, last_used_ms, low_water, results in sessions:
@@ -157,7 +157,7 @@ class Sessions:
         Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
         """
         existing_session = self._by_id.get(session_id)
-        if type(existing_session) is tuple and existing_session[_SERIAL_FIELD] < serial == low_water:
+        if type(existing_session) is tuple and existing_session[_REQUEST_SERIAL_INDEX] < serial == low_water:
             return None
         session = (
             self._create(session_id, now_ms)
@@ -166,15 +166,15 @@ class Sessions:
         )
         session.last_used_ms = now_ms
         if low_water > session.low_water:
-            self._discard_results(session, low_water)
-        cached_result, distance_from_low_water = session.results.get(serial), serial - session.low_water
-        if cached_result is None and 0 <= distance_from_low_water < shared.SESSION_SERIAL_WINDOW:
+            self._discard_acknowledged_results(session, low_water)
+        cached_result, offset_in_serial_window = session.results.get(serial), serial - session.low_water
+        if cached_result is None and 0 <= offset_in_serial_window < shared.SESSION_SERIAL_WINDOW:
             self._by_id[session_id] = session
             return None
         self._by_id[session_id] = _to_compact_session(session)
-        if distance_from_low_water < 0:
+        if offset_in_serial_window < 0:
             raise StaleSerial(details=session.low_water)
-        if distance_from_low_water >= shared.SESSION_SERIAL_WINDOW:
+        if offset_in_serial_window >= shared.SESSION_SERIAL_WINDOW:
             raise Overloaded(details=session.low_water)
         return cached_result
 
@@ -182,32 +182,32 @@ class Sessions:
         """Return the cached result of a write, if there is one. Unlike `deduplicate`, this changes nothing."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return session[_RESULT_FIELD] if session[_SERIAL_FIELD] == serial else None
+            return session[_CACHED_RESULT_INDEX] if session[_REQUEST_SERIAL_INDEX] == serial else None
         return None if session is None else session.results.get(serial)
 
-    def has_seen(self, session_id: SessionId, serial: int) -> bool:
+    def may_have_applied_request(self, session_id: SessionId, serial: int) -> bool:
         """Whether the write with this serial was or may have been applied: its result is cached or below the mark."""
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
-            return serial <= session[_SERIAL_FIELD]
+            return serial <= session[_REQUEST_SERIAL_INDEX]
         return session is not None and (serial < session.low_water or serial in session.results)
 
     def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
         """Cache the result of a write for which `deduplicate` returned None."""
         session = self._by_id.pop(session_id)
         if type(session) is not SessionState:
-            if tuple not in map(type, result[RESULT_FIELDS]):
+            if tuple not in map(type, result[RESULT_FIELDS_INDEX]):
                 self._by_id[session_id] = (now_ms, serial, result)
                 return
             session = _to_full_session(session)
             session.last_used_ms = now_ms
-            self._discard_results(session, serial)
+            self._discard_acknowledged_results(session, serial)
         self._add_result(session, serial, result)
         self._by_id[session_id] = _to_compact_session(session)
 
     def _add_result(self, session: SessionState, serial: int, result: Result) -> None:
         self.cached_bytes += limits.CACHED_RESULT_OVERHEAD_BYTES
-        size = nested_field_bytes(result[RESULT_FIELDS])
+        size = tuple_fields_size_bytes(result[RESULT_FIELDS_INDEX])
         if size > limits.MAX_CACHED_RESULT_BYTES:
             result = without_records(result)
         elif size:
@@ -220,7 +220,7 @@ class Sessions:
             type(session_id) is tuple
             and self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
         ):
-            raise Overloaded(details=ACCESS_KEY_LIMIT_DETAILS)
+            raise Overloaded(details=SESSION_LIMIT_ERROR_DETAILS)
         if len(self._by_id) >= limits.MAX_SESSIONS:
             if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
@@ -233,7 +233,7 @@ class Sessions:
             self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
         return SessionState(now_ms)
 
-    def _discard_results(self, session: SessionState, low_water: int) -> None:
+    def _discard_acknowledged_results(self, session: SessionState, low_water: int) -> None:
         results, nested_bytes_by_serial = session.results, session.nested_bytes_by_serial
         stale_serials: Collection[int] = range(session.low_water, low_water)
         if len(stale_serials) > len(results):
@@ -255,7 +255,7 @@ class Sessions:
 
 
 def _last_used_ms(session: CompactSession | SessionState) -> int:
-    return session[_LAST_USED_MS_FIELD] if isinstance(session, tuple) else session.last_used_ms
+    return session[_LAST_USED_MS_INDEX] if isinstance(session, tuple) else session.last_used_ms
 
 
 def _to_compact_session(session: SessionState) -> CompactSession | SessionState:

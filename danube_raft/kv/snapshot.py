@@ -54,7 +54,7 @@ PAST_VERSIONS_SECTION: Final = 1
 EVENTS_SECTION: Final = 2
 LEASES_SECTION: Final = 3
 LEASE_KEYS_SECTION: Final = 4
-ORIGINS_SECTION: Final = 5
+LAST_BATCH_IDS_SECTION: Final = 5
 SESSIONS_SECTION: Final = 6
 RESULTS_SECTION: Final = 7
 ALARMS_SECTION: Final = 8
@@ -125,7 +125,7 @@ class ClusterSection(NamedTuple):
     oldest_revision: int = 0
 
 
-def cluster_item_count(feature_level: int) -> int:
+def cluster_section_field_count(feature_level: int) -> int:
     """The number of fields of `ClusterSection` that a snapshot of feature level 3 or higher contains."""
     return len(ClusterSection._fields) - (len(ClusterSection._field_defaults) if feature_level < 4 else 0)
 
@@ -182,16 +182,19 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
             for lease in leases
         ],
         [key for lease in leases for key in sorted(lease.keys)],
-        [(node, boot_epoch, seq) for node, (boot_epoch, seq) in sorted(machine.origins.items())],
         [
-            (client_id, last_used_ms, low_water, len(results))
-            for client_id, last_used_ms, low_water, results in sessions
+            (node, boot_epoch, batch_sequence_number)
+            for node, (boot_epoch, batch_sequence_number) in sorted(machine.origins.items())
         ],
-        [(serial, *result) for *_, results in sessions for serial, result in sorted(results.items())],
+        [
+            (client_id, last_used_ms, low_water_serial, len(results))
+            for client_id, last_used_ms, low_water_serial, results in sessions
+        ],
+        [(request_serial, *result) for *_, results in sessions for request_serial, result in sorted(results.items())],
         list(machine.alarms.active),
         [(name, *account) for name, account in sorted(accounts.by_name.items())],
         sorted(accounts.roles.items()),
-        list(cluster_section[: cluster_item_count(machine.feature_level)]),
+        list(cluster_section[: cluster_section_field_count(machine.feature_level)]),
     ]
     return sections[: section_count(machine.feature_level)]
 

@@ -13,10 +13,10 @@ Span: TypeAlias = tuple[AnyKey, AnyKey | None]
 
 def prefix_span(prefix: AnyKey, start: AnyKey | None = None, end: AnyKey | None = None) -> Span:
     """Return the span of the keys that start with `prefix` and are in [start, end)."""
-    return prefix if start is None or start < prefix else start, min_end(prefix_end(prefix), end)
+    return prefix if start is None or start < prefix else start, min_range_end(prefix_end(prefix), end)
 
 
-def min_end(first: AnyKey | None, second: AnyKey | None) -> AnyKey | None:
+def min_range_end(first: AnyKey | None, second: AnyKey | None) -> AnyKey | None:
     """Return the lower of two range ends."""
     if first is None or second is None:
         return second if first is None else first
@@ -33,7 +33,7 @@ def intersect(spans: Iterable[Span], window: Span) -> list[Span]:
     """Return the intersection of `window` with the union of `spans`, as sorted, disjoint spans."""
     merged: list[Span] = []
     for start, end in sorted(
-        [(max(start, window[0]), min_end(end, window[1])) for start, end in spans], key=itemgetter(0)
+        [(max(start, window[0]), min_range_end(end, window[1])) for start, end in spans], key=itemgetter(0)
     ):
         if end is not None and end <= start:
             continue

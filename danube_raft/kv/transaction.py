@@ -18,7 +18,7 @@ from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import Record, next_version, wire_bytes, without_value
-from danube_raft.kv.reserved import client_view, reserved_keys_at
+from danube_raft.kv.reserved import client_view, reserved_keys_for_level
 from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import level_2
@@ -66,9 +66,9 @@ from danube_raft.wire.transactions import (
     walk_steps,
 )
 
-_CHANGES_PER_CHARGED_RECORD = 16
+_CHANGES_PER_READ_COST_UNIT = 16
 """A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
-_RECORDS_CHARGED_PER_SPAN = 4
+_READ_COST_PER_DELETED_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 
 
@@ -92,11 +92,11 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                 conditions += step.compare
             elif isinstance(step, RangeStep):
                 if step.start is None or step.end != next_key(step.start):
-                    record_estimates.append(_estimate_range(history, step))
+                    record_estimates.append(_estimate_range_read_cost(history, step))
             elif isinstance(step, (DeleteRangeStep, DeletePrefixOp)):
                 if step_count > 1:
                     # Each later range has to count the keys that this step deletes.
-                    record_estimates.append(_RECORDS_CHARGED_PER_SPAN * step_count)
+                    record_estimates.append(_READ_COST_PER_DELETED_SPAN * step_count)
                 if isinstance(step, DeleteRangeStep) and step.prev:
                     record_estimates.append(history.count(step.start, step.end))
     for wire_condition in conditions:
@@ -105,11 +105,11 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
             if condition.end is not None:
                 record_estimates.append(history.count(condition.key, condition.end or None))
     if step_count > MAX_TXN_STEPS:
-        record_estimates.append(step_count**2 // _CHANGES_PER_CHARGED_RECORD)
+        record_estimates.append(step_count**2 // _CHANGES_PER_READ_COST_UNIT)
     return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
 
 
-def _estimate_range(history: History, step: RangeStep) -> int:
+def _estimate_range_read_cost(history: History, step: RangeStep) -> int:
     count = history.count(*prefix_span(step.prefix, step.start, step.end))
     if step.revision is not None:
         return count + len(history.events) - history.event_position(step.revision)
@@ -131,7 +131,7 @@ def allocate_id_block(counter: Record | None, count: int) -> tuple[int, bytes]:
     return last_id + 1, b"%d" % (last_id + count)
 
 
-def _satisfies(record: Record | None, field: str, relation: str, expected: Any) -> bool:
+def _record_satisfies_condition(record: Record | None, field: str, relation: str, expected: Any) -> bool:
     """Whether a record satisfies a condition. An absent key has no value, and zero in all other fields."""
     if record is None and field == "value":
         return False
@@ -161,12 +161,12 @@ class TxnDraft:
         self._history = history
         self._records = history.records
         self._feature_level = feature_level
-        self._reserved_keys = reserved_keys_at(feature_level)
+        self._reserved_keys = reserved_keys_for_level(feature_level)
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
         self._max_records, self._max_bytes = read_limits(feature_level)
         self.records_visited = self.bytes_returned = 0
-        self._next_progress_record_count = PROGRESS_INTERVAL_KEYS
+        self._progress_report_threshold = PROGRESS_INTERVAL_KEYS
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
     def evaluate_conditions(self, conditions: Iterable[WireCondition]) -> bool:
@@ -180,13 +180,13 @@ class TxnDraft:
         if field == EXISTS:
             return (key in self._records) is expected
         if end is None:
-            return _satisfies(self._records.get(key), field, relation, expected)
-        range_key = None
-        for range_key in self._history.keys(key, end or None):
-            self._charge_read_limit(0)
-            if not _satisfies(self._records[range_key], field, relation, expected):
+            return _record_satisfies_condition(self._records.get(key), field, relation, expected)
+        key_in_range = None
+        for key_in_range in self._history.keys(key, end or None):
+            self._consume_read_budget(0)
+            if not _record_satisfies_condition(self._records[key_in_range], field, relation, expected):
                 return False
-        return range_key is not None or _satisfies(None, field, relation, expected)
+        return key_in_range is not None or _record_satisfies_condition(None, field, relation, expected)
 
     def execute_steps(self, steps: Branch) -> tuple[WireArray, ...]:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
@@ -224,7 +224,7 @@ class TxnDraft:
             value = current_record[VALUE] if step.keep_value else value
             lease = current_record[LEASE] if step.keep_lease else lease
         old_record, record = self._write(key, value, lease)
-        previous_record = self._charge_and_get_client_view(old_record) if step.prev and old_record is not None else None
+        previous_record = self._prepare_record_for_result(old_record) if step.prev and old_record is not None else None
         return PutOpResult(self._revision, record[VERSION], previous_record)
 
     @DeleteOp.handler(_handlers)
@@ -234,7 +234,7 @@ class TxnDraft:
         if old_record is None:
             return DeleteResult(0, None)
         self.changes[step.key] = None
-        return DeleteResult(1, self._charge_and_get_client_view(old_record) if step.prev else None)
+        return DeleteResult(1, self._prepare_record_for_result(old_record) if step.prev else None)
 
     @DeletePrefixOp.handler(_handlers)
     def _delete_prefix(self, step: DeletePrefixOp) -> RemovedResult:
@@ -250,13 +250,13 @@ class TxnDraft:
         """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
         for record in self._iter_records(span):
             if self._is_reserved(record[KEY]):
-                self._charge_read_limit(0)
+                self._consume_read_budget(0)
             else:
-                yield self._charge_and_get_client_view(record)
+                yield self._prepare_record_for_result(record)
 
     def _delete_span(self, span: Span) -> int:
         """Record the deletion of a span, and return the number of keys that it deletes."""
-        self._charge_for_earlier_changes()
+        self._add_read_cost_of_prior_writes()
         count = self._reserved_keys.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
         self._deleted_spans = intersect([*self._deleted_spans, span], ("", None))
@@ -268,10 +268,10 @@ class TxnDraft:
             return 0
         deleted_subspans = intersect(self._deleted_spans, span)
         if self._feature_level >= 3:
-            self._charge_read_limit(
+            self._consume_read_budget(
                 0,
-                _RECORDS_CHARGED_PER_SPAN * len(deleted_subspans)
-                + len(self._deleted_spans) // _RECORDS_CHARGED_PER_SPAN,
+                _READ_COST_PER_DELETED_SPAN * len(deleted_subspans)
+                + len(self._deleted_spans) // _READ_COST_PER_DELETED_SPAN,
             )
         count = sum([self._reserved_keys.count_unreserved(self._history, *subspan) for subspan in deleted_subspans])
         for key, record in self.changes.items():
@@ -315,7 +315,7 @@ class TxnDraft:
     @GetStep.handler(_handlers)
     def _get(self, step: GetStep) -> GetResult:
         record = self._current_record(step.key)
-        return GetResult(None if record is None else self._charge_and_get_client_view(record))
+        return GetResult(None if record is None else self._prepare_record_for_result(record))
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
@@ -324,29 +324,35 @@ class TxnDraft:
             self._history.check_revision(revision, step.watchable)
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
-            self._history.check_uncompacted(revision, step.watchable)
-        self._charge_for_earlier_changes()
+            self._history.check_revision_not_compacted(revision, step.watchable)
+        self._add_read_cost_of_prior_writes()
         span = prefix_span(step.prefix, step.start, step.end)
         is_sorted_by_key, has_more = step.order == "key", False
-        min_mod, max_mod = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
-        min_create, max_create = step.min_create_revision, step.max_create_revision or MAX_INTEGER
+        min_mod_revision, max_mod_revision = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
+        min_create_revision, max_create_revision = step.min_create_revision, step.max_create_revision or MAX_INTEGER
         records: list[Record] = []
         for record in self._iter_records(span, revision, step.descending and is_sorted_by_key):
-            if not (min_mod <= record[MOD_REVISION] <= max_mod and min_create <= record[CREATE_REVISION] <= max_create):
-                self._charge_read_limit(0)
+            if not (
+                min_mod_revision <= record[MOD_REVISION] <= max_mod_revision
+                and min_create_revision <= record[CREATE_REVISION] <= max_create_revision
+            ):
+                self._consume_read_budget(0)
             elif is_sorted_by_key and len(records) == limit:
                 has_more = True
                 break
             elif is_sorted_by_key:
-                records.append(self._charge_and_get_client_view(without_value(record) if keys_only else record))
+                records.append(self._prepare_record_for_result(without_value(record) if keys_only else record))
             else:
-                self._charge_read_limit(0)
+                self._consume_read_budget(0)
                 records.append(record)
         if not is_sorted_by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             has_more = limit is not None and len(records) > limit
-            records = [without_value(record) if keys_only else self._client_view(record) for record in records[:limit]]
-            self._charge_read_limit(sum(map(wire_bytes, records)), 0)
+            records = [
+                without_value(record) if keys_only else self._to_client_visible_record(record)
+                for record in records[:limit]
+            ]
+            self._consume_read_budget(sum(map(wire_bytes, records)), 0)
         return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
 
     def _count(self, span: Span, revision: int | None) -> int:
@@ -356,7 +362,7 @@ class TxnDraft:
             return self._history.count(*span) + created_count - self._count_deleted(span)
         count = 0
         for _ in self._iter_records(span, revision):
-            self._charge_read_limit(0)
+            self._consume_read_budget(0)
             count += 1
         return count
 
@@ -385,29 +391,29 @@ class TxnDraft:
         for record in records:
             if record is None:
                 # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
-                self._charge_read_limit(0)
+                self._consume_read_budget(0)
             else:
                 yield record
 
-    def _charge_and_get_client_view(self, record: Record) -> Record:
+    def _prepare_record_for_result(self, record: Record) -> Record:
         """Prepare a record for a result, and charge it to the read limit."""
-        self._charge_read_limit(wire_bytes(record))
-        return self._client_view(record)
+        self._consume_read_budget(wire_bytes(record))
+        return self._to_client_visible_record(record)
 
-    def _client_view(self, record: Record) -> Record:
+    def _to_client_visible_record(self, record: Record) -> Record:
         """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
         return record if record[VALUE] or self._feature_level < 3 else client_view(self._history, record)
 
-    def _charge_for_earlier_changes(self) -> None:
+    def _add_read_cost_of_prior_writes(self) -> None:
         if self._feature_level >= 3:
-            self._charge_read_limit(0, len(self.changes) // _CHANGES_PER_CHARGED_RECORD)
+            self._consume_read_budget(0, len(self.changes) // _CHANGES_PER_READ_COST_UNIT)
 
-    def _charge_read_limit(self, size: int, records: int = 1) -> None:
+    def _consume_read_budget(self, size: int, records: int = 1) -> None:
         """Charge a read to the transaction's limits. Raises RequestTooLarge if a limit is exceeded."""
         self.records_visited += records
         self.bytes_returned += size
-        if self.records_visited > self._next_progress_record_count:
-            self._next_progress_record_count = self.records_visited + PROGRESS_INTERVAL_KEYS
+        if self.records_visited > self._progress_report_threshold:
+            self._progress_report_threshold = self.records_visited + PROGRESS_INTERVAL_KEYS
             self._history.report_progress()
         if self.records_visited > self._max_records or self.bytes_returned > self._max_bytes:
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
@@ -422,5 +428,5 @@ class ReadTxnDraft(TxnDraft):
 
     def _count(self, span: Span, revision: int | None) -> int:
         count, work_units = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)
-        self._charge_read_limit(0, work_units)
+        self._consume_read_budget(0, work_units)
         return super()._count(span, revision) if count is None else count

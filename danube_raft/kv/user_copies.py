@@ -14,41 +14,43 @@ from collections.abc import Iterable
 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import next_version
-from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.arguments import LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
 
 
-def keys_to_write(history: History, name: str) -> list[AnyKey]:
+def user_record_keys_to_write(history: History, name: str) -> list[AnyKey]:
     """Return the keys that a change of this user writes or deletes while copies are enabled, sorted."""
-    user_key, copy_key = USERS_PREFIX + name, USER_COPIES_PREFIX + name
-    should_write_copy = _has_copy(history, name) if user_key in history.records else copy_key not in history.records
+    user_key, copy_key = USERS_PREFIX + name, LEGACY_USERS_PREFIX + name
+    should_write_copy = (
+        _has_user_record_copy(history, name) if user_key in history.records else copy_key not in history.records
+    )
     return [user_key, copy_key] if should_write_copy else [user_key]
 
 
-def _has_copy(history: History, name: str) -> bool:
-    record, copy = history.records[USERS_PREFIX + name], history.records.get(USER_COPIES_PREFIX + name)
+def _has_user_record_copy(history: History, name: str) -> bool:
+    record, copy = history.records[USERS_PREFIX + name], history.records.get(LEGACY_USERS_PREFIX + name)
     if copy is None or copy[MOD_REVISION] > record[MOD_REVISION]:
         return False
     return (copy[VALUE], copy[LEASE]) == (record[VALUE], 0)
 
 
-def find_copies(history: History, names: Iterable[str]) -> list[str]:
+def find_user_record_copies(history: History, names: Iterable[str]) -> list[str]:
     """Return the keys of the copies of these users' records, sorted."""
-    return [USER_COPIES_PREFIX + name for name in sorted(names) if _has_copy(history, name)]
+    return [LEGACY_USERS_PREFIX + name for name in sorted(names) if _has_user_record_copy(history, name)]
 
 
-def create_copies(history: History, names: Iterable[str], wall_ms: int) -> int:
+def create_user_record_copies(history: History, names: Iterable[str], wall_ms: int) -> int:
     """Copy the record of each of these users whose key under /users/ is free, in one revision. Returns their number.
 
     Each record is rewritten in that revision too, so that its copy is not newer.
     """
     revision = history.revision + 1
-    uncopied_names = [name for name in sorted(names) if USER_COPIES_PREFIX + name not in history.records]
+    uncopied_names = [name for name in sorted(names) if LEGACY_USERS_PREFIX + name not in history.records]
     for name in uncopied_names:
         record = history.records[USERS_PREFIX + name]
         value = record[VALUE]
         assert value is not None
         history.put(record, next_version(record, USERS_PREFIX + name, value, revision, 0, wall_ms))
-        history.put(None, next_version(None, USER_COPIES_PREFIX + name, value, revision, 0, wall_ms))
+        history.put(None, next_version(None, LEGACY_USERS_PREFIX + name, value, revision, 0, wall_ms))
     return len(uncopied_names)

@@ -40,8 +40,8 @@ NO_CREDENTIALS = "no credentials"
 INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
 """Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
-LOGIN_KEY_PREFIX = "~t"
-"""The prefix of `login_key`."""
+LOGIN_CREDENTIAL_PREFIX = "~t"
+"""The prefix of `password_credential_id`."""
 
 
 def key_of_user(name: str) -> str:
@@ -53,19 +53,19 @@ def key_of_user(name: str) -> str:
     return "~" + hashlib.blake2b(name.encode(), digest_size=20).hexdigest()[1:]
 
 
-def login_key(name: str, account: Account) -> str:
+def password_credential_id(name: str, account: Account) -> str:
     """Return the placeholder public key of a user who has logged in with a password.
 
     It changes with each password, which invalidates the user's tokens and any writes still in flight.
     """
-    return LOGIN_KEY_PREFIX + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
+    return LOGIN_CREDENTIAL_PREFIX + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
 
 
 def unauthenticated_details(public_key: str) -> str | None:
     """The details of the error Unauthenticated for a credential that is not in the index."""
     if public_key == ANONYMOUS:
         return NO_CREDENTIALS
-    return INVALID_TOKEN if public_key.startswith(LOGIN_KEY_PREFIX) else None
+    return INVALID_TOKEN if public_key.startswith(LOGIN_CREDENTIAL_PREFIX) else None
 
 
 class User(NamedTuple):
@@ -113,7 +113,7 @@ class Users:
         """The users that have a record."""
         self.accounts = Accounts(self.by_name)
         self.by_key: dict[str, UserCredential] = {}
-        """Credentials by public key, `key_of_user`, `login_key` or ANONYMOUS."""
+        """Credentials by public key, `key_of_user`, `password_credential_id` or ANONYMOUS."""
         self.change_count = 0
         """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
         self._supports_roles = False
@@ -178,7 +178,7 @@ class Users:
         }
         credentials[key_of_user(name)] = UserCredential(name, "", effective_permissions, self._supports_roles)
         if account.password_hash:
-            credentials[login_key(name, account)] = credentials[key_of_user(name)]
+            credentials[password_credential_id(name, account)] = credentials[key_of_user(name)]
         return credentials
 
     # ---------------------------------------------------------------- changes

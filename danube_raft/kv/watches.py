@@ -6,7 +6,7 @@ Events are never skipped silently.
 
 - Watches with equal prefixes and options form a group. Watches of a group at the same position share a frame, which is
   encoded once.
-- Most watches are *synced*: they have received everything up to `_distributed_revision`, except their group's
+- Most watches are *synced*: they have received everything up to `_last_fanned_out_revision`, except their group's
   `pending_events` events. New events are distributed to groups by a prefix lookup of each key, so a group without a
   match costs nothing. A very large revision is distributed over several calls of `collect`. Until that is complete,
   nothing is sent to the synced watches, and no watch joins them.
@@ -35,8 +35,8 @@ from danube_raft.kv.events import (
     Selection,
     WireEvent,
     compacted_error,
+    count_events_fitting_frame,
     event_revision,
-    fit_frame,
     pack_frame,
     scan,
 )
@@ -46,7 +46,7 @@ from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
-MAX_EVENTS_PER_COLLECT = 10_000
+MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
 MIN_WORK_UNITS_PER_CURSOR = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
@@ -96,9 +96,9 @@ class Watches:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._distributed_revision = history.revision
+        self._last_fanned_out_revision = history.revision
         self._distributed_event_offset = 0
-        """Number of events of the revision after `_distributed_revision` that are already distributed."""
+        """Number of events of the revision after `_last_fanned_out_revision` that are already distributed."""
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _WatchGroup] = {}
         self._groups_by_prefix: PrefixTable[_WatchGroup] = PrefixTable()
@@ -109,11 +109,11 @@ class Watches:
         self._stalled_until_revision = MAX_INTEGER
         """The revision at which the stalled groups are queued again."""
         self.index = EventIndex(history)
-        self.advanced_watch_keys: list[Hashable] = []
+        self.progressed_watch_ids: list[Hashable] = []
         """The watches that were unsynced and have advanced in the last call of `collect`."""
         self._byte_budget = 0
         """Bytes that this call of `collect` may still send."""
-        history.before_compaction = self._before_compaction
+        history.before_compaction = self._distribute_before_compaction
 
     def __len__(self) -> int:
         return len(self._watches)
@@ -122,10 +122,10 @@ class Watches:
         """Switch to the history of an installed snapshot, which must not be older. Cursors are preserved."""
         self._distribute_events()
         self._history.before_compaction = None
-        assert history.revision >= self._distributed_revision
+        assert history.revision >= self._last_fanned_out_revision
         self._history, self.index = history, EventIndex(history)
         self._stalled_until_revision = 0
-        history.before_compaction = self._before_compaction
+        history.before_compaction = self._distribute_before_compaction
 
     # ---------------------------------------------------------------- watches
 
@@ -192,7 +192,7 @@ class Watches:
         if watch.cursor is not None:
             return min(watch.cursor[_CURSOR_NEXT_REVISION] - 1, self._history.revision)
         pending_events = watch.group.pending_events
-        return event_revision(pending_events[0]) - 1 if pending_events else self._distributed_revision
+        return event_revision(pending_events[0]) - 1 if pending_events else self._last_fanned_out_revision
 
     def _remove_from_group(self, key: Hashable, watch: _Watch) -> None:
         """Remove a watch from its position in its group."""
@@ -233,45 +233,50 @@ class Watches:
         """
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
-        self._distribute_events(min(max_events, MAX_EVENTS_PER_COLLECT))
+        self._distribute_events(min(max_events, MAX_EVENTS_PER_FANOUT))
         output = WatchOutput([], [], False)
         if not self._distributed_event_offset:
             for group in self._pending_groups:
-                self._send_synced(group, max_frame_bytes, output)
+                self._send_to_synced_watches(group, max_frame_bytes, output)
             self._pending_groups = {}
         self._byte_budget += max_bytes - max_bytes // 2
-        has_more = self._catch_up(max_frame_bytes, max_events, output) or not self._are_all_events_distributed()
+        has_more = (
+            self._catch_up_unsynced_watches(max_frame_bytes, max_events, output)
+            or not self._are_all_events_distributed()
+        )
         for key in output.compacted:
             self.remove(key)
         return output._replace(has_more=has_more)
 
-    def _before_compaction(self, revision: int) -> None:
+    def _distribute_before_compaction(self, revision: int) -> None:
         """Distribute the events up to `revision`, which are about to be dropped."""
         history = self._history
         dropped_count = history.event_position(revision + 1)
-        if revision > self._distributed_revision:
+        if revision > self._last_fanned_out_revision:
             self._distribute_events(
-                dropped_count - history.event_position(self._distributed_revision + 1) - self._distributed_event_offset
+                dropped_count
+                - history.event_position(self._last_fanned_out_revision + 1)
+                - self._distributed_event_offset
             )
         self.index.drop_oldest(dropped_count)
         self._stalled_until_revision = 0
 
     def _are_all_events_distributed(self) -> bool:
-        return self._distributed_revision == self._history.revision
+        return self._last_fanned_out_revision == self._history.revision
 
     def _distribute_events(self, max_events: int = MAX_INTEGER) -> None:
         """Distribute up to `max_events` events after the frontier to the matching groups with synced watches."""
         history, distributed_revision, event_offset = (
             self._history,
-            self._distributed_revision,
+            self._last_fanned_out_revision,
             self._distributed_event_offset,
         )
-        self._distributed_revision, self._distributed_event_offset = history.revision, 0
+        self._last_fanned_out_revision, self._distributed_event_offset = history.revision, 0
         if distributed_revision == history.revision or not self._groups:
             return
         if distributed_revision < history.compaction_revision:
             # This happens only after a snapshot was installed: its history lacks events that the synced watches
-            # have not been sent. Their new cursors are compacted, and `_catch_up` reports that.
+            # have not been sent. Their new cursors are compacted, and `_catch_up_unsynced_watches` reports that.
             for group in self._groups.values():
                 start = event_revision(group.pending_events[0]) if group.pending_events else distributed_revision + 1
                 self._move_to_cursor(list(group.synced_watches), (start, 0))
@@ -280,32 +285,32 @@ class Watches:
         end = start + max_events
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
-            self._distributed_revision, self._distributed_event_offset = (
+            self._last_fanned_out_revision, self._distributed_event_offset = (
                 revision - 1,
                 end - history.event_position(revision),
             )
-        find_groups, pending_groups = self._groups_by_prefix.find, self._pending_groups
+        find_groups_for_key, pending_groups = self._groups_by_prefix.find, self._pending_groups
         for event_count, event in enumerate(history.events[start:end], 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 history.report_progress()
-            for group in find_groups(event[KEY]):
+            for group in find_groups_for_key(event[KEY]):
                 if group.synced_watches and group.selection.passes_filters(history, event):
                     group.pending_events.append(group.selection.to_wire_event(history, event))
                     pending_groups[group] = None
 
-    def _send_synced(self, group: _WatchGroup, max_bytes: int, output: WatchOutput) -> None:
+    def _send_to_synced_watches(self, group: _WatchGroup, max_bytes: int, output: WatchOutput) -> None:
         events = group.pending_events
         group.pending_events = []
         if not group.synced_watches:
             return
-        event_count, has_more = fit_frame(events, max_bytes)
+        event_count, has_more = count_events_fitting_frame(events, max_bytes)
         receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
             receivers = self._send_frame(receivers, pack_frame(events[:event_count], has_more), output)
         if len(receivers) < len(group.synced_watches):
             receiver_set = set(receivers)
-            skipped_keys = [key for key in group.synced_watches if key not in receiver_set]
-            self._move_to_cursor(skipped_keys, (event_revision(events[0]), 0))
+            skipped_watch_keys = [key for key in group.synced_watches if key not in receiver_set]
+            self._move_to_cursor(skipped_watch_keys, (event_revision(events[0]), 0))
         if event_count < len(events):
             self._move_to_cursor(receivers, self._cursor_at(events[event_count]))
 
@@ -329,10 +334,10 @@ class Watches:
                 return revision, position - revision_start_position
         return revision, 0  # the event is compacted: this cursor leads to Compacted
 
-    def _catch_up(self, max_bytes: int, work_budget: int, output: WatchOutput) -> bool:
+    def _catch_up_unsynced_watches(self, max_bytes: int, work_budget: int, output: WatchOutput) -> bool:
         """Serve each queued group at most once. Returns whether any can continue immediately."""
         queue = self._catch_up_queue
-        self.advanced_watch_keys = []
+        self.progressed_watch_ids = []
         if self._history.revision >= self._stalled_until_revision:
             queue.update(self._stalled_groups)
             self._stalled_groups, self._stalled_until_revision = {}, MAX_INTEGER
@@ -340,7 +345,7 @@ class Watches:
             if work_budget <= 0 or self._byte_budget <= 0:
                 break
             group = next(iter(queue))
-            work_budget, can_continue = self._serve_unsynced(group, max_bytes, work_budget, output)
+            work_budget, can_continue = self._serve_unsynced_watches(group, max_bytes, work_budget, output)
             if can_continue:
                 # Watches that are far behind must not starve the others.
                 queue.move_to_end(group)
@@ -350,7 +355,7 @@ class Watches:
                     self._stalled_groups[group] = None
         return bool(queue)
 
-    def _serve_unsynced(
+    def _serve_unsynced_watches(
         self, group: _WatchGroup, max_bytes: int, work_budget: int, output: WatchOutput
     ) -> tuple[int, bool]:
         """Serve a group's unsynced watches. Returns (remaining budget, whether any can continue immediately)."""
@@ -376,8 +381,8 @@ class Watches:
     ) -> tuple[int, bool]:
         """Advance the watches at `cursor`. Returns (work done, whether they can continue immediately)."""
         history, watches = self._history, group.unsynced_by_cursor[cursor]
-        ready_keys = [key for key, watch in watches.items() if watch.credit > 0]
-        if not ready_keys:
+        advancing_watch_keys = [key for key, watch in watches.items() if watch.credit > 0]
+        if not advancing_watch_keys:
             return 0, False
         has_skipped_watches = False
         start_position = history.event_position(cursor[_CURSOR_NEXT_REVISION]) + cursor[_CURSOR_EVENT_OFFSET]
@@ -386,15 +391,17 @@ class Watches:
         )
         work_units = max(work_units, MIN_WORK_UNITS_PER_CURSOR)
         if events:
-            receivers = self._send_frame(ready_keys, pack_frame(events, has_more), output)
-            has_skipped_watches = len(receivers) < len(ready_keys)
-            ready_keys = receivers
+            receivers = self._send_frame(advancing_watch_keys, pack_frame(events, has_more), output)
+            has_skipped_watches = len(receivers) < len(advancing_watch_keys)
+            advancing_watch_keys = receivers
         else:
-            ready_keys = list(watches)
-        self.advanced_watch_keys += ready_keys
+            advancing_watch_keys = list(watches)
+        self.progressed_watch_ids += advancing_watch_keys
         if position == len(history.events):
-            self._move_to_cursor(ready_keys, None if self._are_all_events_distributed() else (history.revision + 1, 0))
+            self._move_to_cursor(
+                advancing_watch_keys, None if self._are_all_events_distributed() else (history.revision + 1, 0)
+            )
             return work_units, has_skipped_watches or not self._are_all_events_distributed()
         revision = history.events[position][MOD_REVISION]
-        self._move_to_cursor(ready_keys, (revision, position - history.event_position(revision)))
-        return work_units, has_skipped_watches or any(self._watches[key].credit > 0 for key in ready_keys)
+        self._move_to_cursor(advancing_watch_keys, (revision, position - history.event_position(revision)))
+        return work_units, has_skipped_watches or any(self._watches[key].credit > 0 for key in advancing_watch_keys)

@@ -79,8 +79,8 @@ def reply_to_prepare_init(
 
     The node confirms its earlier agreement and rejects any other. An invitation to its own cluster changes nothing.
     """
-    is_same_agreement = isinstance(message, peer.Invite) or founding == requested_founding_record(header, message)
-    if is_same_agreement and identity.cluster_id == message.cluster_id:
+    matches_founding_record = isinstance(message, peer.Invite) or founding == requested_founding_record(header, message)
+    if matches_founding_record and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
     reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"
     return peer.PrepareInitReply(False, reason, message.cluster_id)

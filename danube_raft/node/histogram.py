@@ -68,18 +68,18 @@ class Samples:
     """Ten minutes of samples, one row every few seconds, so that the web UI can show a fault after the fact."""
 
     def __init__(self) -> None:
-        self._rows: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES_MAX)
+        self._timestamped_samples: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES_MAX)
 
     def is_due(self, now: int) -> bool:
         """Whether it is time for another row."""
-        if not self._rows:
+        if not self._timestamped_samples:
             return True
-        sampled_at, _ = self._rows[-1]
+        sampled_at, _ = self._timestamped_samples[-1]
         return now - sampled_at >= SAMPLE_INTERVAL_MS
 
     def add(self, now: int, *values: float) -> None:
-        self._rows.append((now, values))
+        self._timestamped_samples.append((now, values))
 
     def report(self, now: int) -> list[tuple[float, ...]]:
         """Return the rows, oldest first. The first field of each row is its age in ms."""
-        return [(now - sampled_at, *values) for sampled_at, values in self._rows]
+        return [(now - sampled_at, *values) for sampled_at, values in self._timestamped_samples]

@@ -79,8 +79,10 @@ def run(process_name: str, boot: Boot) -> int:
     context = open_context()
     endpoints: dict[str, Endpoint] = {}
     try:
-        edge_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
-        handler = build_handler(process_name, boot, context, context, edge_address, endpoints, True, _freeze_heap)
+        local_socket_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
+        handler = build_handler(
+            process_name, boot, context, context, local_socket_address, endpoints, True, _freeze_heap
+        )
         gc.collect()
         _freeze_heap()
         try:

@@ -38,18 +38,21 @@ def ensure_identity(config: Config, data_dir: DataDir) -> None:
         assign_new_id(config, data_dir, error.message)
 
 
-def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
-    """Durably assign the node a new ID. `loss_reason` describes the data loss.
+def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> None:
+    """Durably assign the node a new ID. `data_loss_reason` describes the data loss.
 
     Raises Corrupt if there is no other node to rejoin, DiskFailed if the disk loses data repeatedly, or NewerFormat.
     """
     old_identity = data_dir.last_known_identity()
     configuration = _newest_configuration(data_dir)
-    own_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
-    has_other_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
+    current_and_former_node_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
+    has_other_members = bool(current_and_former_node_ids) and any(
+        member.node_id not in current_and_former_node_ids for member in configuration.members
+    )
     if not has_other_members and not set(config.seed_nodes) - {config.raft_address}:
         raise Corrupt(
-            f"{loss_reason}. No other node is known from which to catch up, so nothing was changed. If the cluster "
+            f"{data_loss_reason}. No other node is known from which to catch up, "
+            "so nothing was changed. If the cluster "
             "has other members, start this node with their addresses as seed_nodes. Otherwise, "
             f"`danube-raft node recover --data-dir {data_dir.path}` creates a new cluster from the remaining data"
         )
@@ -59,7 +62,7 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
         log.warning(
             "%s. The node's identity cannot be determined, so its files were moved to %s and it starts empty as new "
             "node %d",
-            loss_reason,
+            data_loss_reason,
             data_dir.path / "set-aside",
             new_identity.node_id,
         )
@@ -67,11 +70,15 @@ def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
     new_identity = data_dir.assign_new_id(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
     log.warning(
         "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d",
-        loss_reason,
+        data_loss_reason,
         old_identity.node_id,
         new_identity.node_id,
         extra={
-            "fields": {"lost": loss_reason, "old_node_id": old_identity.node_id, "new_node_id": new_identity.node_id}
+            "fields": {
+                "lost": data_loss_reason,
+                "old_node_id": old_identity.node_id,
+                "new_node_id": new_identity.node_id,
+            }
         },
     )
 
@@ -88,7 +95,7 @@ def _newest_configuration(data_dir: DataDir) -> Configuration:
                 _, payload = log_state.configurations[-1]
                 return unpack_configuration(payload)
     with suppress(Corrupt):
-        founding_record = data_dir.read_founding_record()
-        if founding_record is not None:
-            return unpack_configuration(founding_record.configuration)
+        bootstrap_record = data_dir.read_founding_record()
+        if bootstrap_record is not None:
+            return unpack_configuration(bootstrap_record.configuration)
     return Configuration()

@@ -78,7 +78,7 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
             _check_store_in_etcd_dir(data_dir, etcd_member_dir)
         auth_marker = AuthMarker(data_dir.path)
         if config.is_exposed and auth_marker.read():
-            raise auth_marker.exposure_error()
+            raise auth_marker.exposed_without_auth_error()
         ensure_identity(config, data_dir)
         yield data_dir
     finally:
@@ -116,17 +116,17 @@ def ensure_cluster(
     if identity.cluster_id:
         return True
     if config.seed_nodes:
-        handler = Bootstrap(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
+        bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
         if view is not None:
-            view.wait_reason = lambda: handler.wait_reason
+            view.wait_reason = lambda: bootstrap_handler.wait_reason
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
-            Loop(handler, endpoints, config, stop_descriptors).run()
-        return handler.done
-    founding_record = data_dir.read_founding_record()
-    if founding_record is not None:
+            Loop(bootstrap_handler, endpoints, config, stop_descriptors).run()
+        return bootstrap_handler.done
+    bootstrap_record = data_dir.read_founding_record()
+    if bootstrap_record is not None:
         raise ConfigInvalid(
             f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster "
-            f"{founding_record.cluster_id}: start it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
+            f"{bootstrap_record.cluster_id}: start it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
         )
     data_dir.join_cluster(1 + secrets.randbelow(NODE_ID_LIMIT - 1))
     return True

@@ -1,8 +1,8 @@
 """Assembles a process: its handler and its endpoints, over ipc for processes and over inproc for threads.
 
-`_EDGES` lists the edges between the processes and which end binds. The end that binds receives first: consensus waits
-for the log-writer's Recovered and for the kv-server's SnapshotsFound. The supervisor binds its edges too, and waits
-for Ready from every process.
+`_CONNECTED_PROCESS_PAIRS` lists the edges between the processes and which end binds. The end that binds receives first:
+consensus waits for the log-writer's Recovered and for the kv-server's SnapshotsFound. The supervisor binds its edges
+too, and waits for Ready from every process.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 RECLAIM_SPACE_THRESHOLD_FACTOR = 4
 """A node deletes set-aside files if free space falls below this multiple of `low_space_bytes`. With a large state, the
 disk counts as low on space earlier (`consensus/disk_space.py`)."""
-_EDGES = ((CONSENSUS, LOG), (CONSENSUS, KV))
+_CONNECTED_PROCESS_PAIRS = ((CONSENSUS, LOG), (CONSENSUS, KV))
 """(process that binds, process that connects)."""
 
 
@@ -56,34 +56,40 @@ def build_handler(
     process_name: str,
     boot: Boot,
     context: zmq.Context[Any],
-    port_context: zmq.Context[Any],
+    listener_zmq_context: zmq.Context[Any],
     edge_address: EdgeAddress,
     endpoints: dict[str, Endpoint],
-    is_own_process: bool,
+    runs_in_own_process: bool,
     on_state_loaded: Callable[[], None] = lambda: None,
     on_progress: Callable[[], None] = lambda: None,
 ) -> Handler:
     """Create the handler and the endpoints of one process.
 
     Each endpoint is added to `endpoints` as it is created, the supervisor's first, so that the caller can close them
-    after an error. `port_context` is the context for the listening port, which must be the only port in that context
-    (`transport/authenticator.py`). `is_own_process` allows the handler to fork, which it must not do in a thread.
-    `on_state_loaded` is called after a complete state has been loaded. `on_progress` is called repeatedly while a
-    thread runs a long operation. Raises PortInUse.
+    after an error. `listener_zmq_context` is the context for the listening port, which must be the only port in that
+    context (`transport/authenticator.py`). `runs_in_own_process` allows the handler to fork, which it must not do in a
+    thread. `on_state_loaded` is called after a complete state has been loaded. `on_progress` is called repeatedly while
+    a thread runs a long operation. Raises PortInUse.
     """
-    epoch = boot.identity.boot_epoch
+    boot_epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
-    supervisor_edge = endpoints[SUPERVISOR] = LocalEdge(context, edge_address(SUPERVISOR, process_name), False, epoch)
-    for bind_side, connect_side in _EDGES:
-        if process_name in (bind_side, connect_side):
-            peer_process = connect_side if process_name == bind_side else bind_side
+    supervisor_edge = endpoints[SUPERVISOR] = LocalEdge(
+        context, edge_address(SUPERVISOR, process_name), False, boot_epoch
+    )
+    for binding_process, connecting_process in _CONNECTED_PROCESS_PAIRS:
+        if process_name in (binding_process, connecting_process):
+            peer_process = connecting_process if process_name == binding_process else binding_process
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
             endpoints[peer_process] = LocalEdge(
-                context, edge_address(bind_side, connect_side), process_name == bind_side, epoch, linger_ms=0
+                context,
+                edge_address(binding_process, connecting_process),
+                process_name == binding_process,
+                boot_epoch,
+                linger_ms=0,
             )
 
     def report_progress(activity: str = "") -> None:
-        if is_own_process:
+        if runs_in_own_process:
             supervisor_edge.send([ProgressReport(0, activity)])
         else:
             # Threads also receive on the supervisor socket, so only the loop may use it: it must track every use.
@@ -101,24 +107,24 @@ def build_handler(
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
         if keys is not None:
-            endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
-        endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
+            endpoints[AUTHENTICATOR] = Authenticator(listener_zmq_context, counters, consensus.is_known_key)
+        endpoints[PEERS] = PeerPort(listener_zmq_context, boot.config, counters, keys)
         endpoints[LINKS] = PeerLinks(context, counters, keys)
         endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
         return consensus
-    handler = _build_kv_server(boot, counters, report_progress, is_own_process, on_state_loaded)
+    handler = _build_kv_server(boot, counters, report_progress, runs_in_own_process, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
-        port_context,
+        listener_zmq_context,
         counters,
         handler.should_accept_key,
         AUTHENTICATION_FAILURE,
         connection_limit,
         handler.is_trusted_key,
     )
-    etcd_ipc_address = etcd_address(boot.socket_dir) if is_own_process and boot.config.etcd_listen else ""
-    port = endpoints[CLIENTS] = ClientPort(port_context, boot.config, counters, boot.keys, etcd_ipc_address)
-    endpoints[ConnectionCounter.NAME] = ConnectionCounter(port_context, port.socket, counters)
+    etcd_ipc_address = etcd_address(boot.socket_dir) if runs_in_own_process and boot.config.etcd_listen else ""
+    port = endpoints[CLIENTS] = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, etcd_ipc_address)
+    endpoints[ConnectionCounter.NAME] = ConnectionCounter(listener_zmq_context, port.socket, counters)
     return handler
 
 
@@ -145,7 +151,7 @@ def _build_kv_server(
     boot: Boot,
     counters: Counter[str],
     report_progress: Callable[[str], None],
-    is_own_process: bool,
+    runs_in_own_process: bool,
     on_state_loaded: Callable[[], None],
 ) -> KvServer:
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
@@ -157,6 +163,8 @@ def _build_kv_server(
 
     snapshot_dir = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
-    start_job: forked_job.StartJob = forked_job.ForkedJob if is_own_process else forked_job.SlicedJob
+    background_job_factory: forked_job.StartJob = forked_job.ForkedJob if runs_in_own_process else forked_job.SlicedJob
     auth_marker = AuthMarker(Path(boot.config.data_dir))
-    return KvServer(boot, counters, snapshot_files, start_job, time.perf_counter_ns, THIS_HOST, auth_marker)
+    return KvServer(
+        boot, counters, snapshot_files, background_job_factory, time.perf_counter_ns, THIS_HOST, auth_marker
+    )

@@ -54,7 +54,7 @@ class ContentType(NamedTuple):
     """A kind of file that a command reads."""
 
     name: str
-    matches_head: Callable[[bytes], bool]
+    matches_leading_bytes: Callable[[bytes], bool]
     """Whether a file that starts with these bytes is of this kind."""
     max_bytes: int
     """The size at which decompression stops."""
@@ -91,7 +91,7 @@ def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterato
     file_head = source.read(CHUNK_BYTES)
     source.seek(0)
     # The keys and values in an uncompressed file could imitate the signature of tar.
-    if expected_type.matches_head(file_head):
+    if expected_type.matches_leading_bytes(file_head):
         return None
     file_format = _detect_format(file_head)
     if file_format in (GZIP, ZIP):
@@ -101,7 +101,7 @@ def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterato
             f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file "
             "first"
         )
-    if expected_type is DUMP_CONTENT and SNAPSHOT_CONTENT.matches_head(file_head):
+    if expected_type is DUMP_CONTENT and SNAPSHOT_CONTENT.matches_leading_bytes(file_head):
         raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT_CONTENT.load_command}")
     return None
 
@@ -133,15 +133,15 @@ def _decompress(source: IO[bytes], name: str, file_format: str, expected_type: C
 
 def _check_content(file_head: bytes, archive_label: str, expected_type: ContentType) -> None:
     """Raise an error unless `file_head` is the start of the expected content."""
-    if expected_type.matches_head(file_head):
+    if expected_type.matches_leading_bytes(file_head):
         return
     if inner_format := _detect_format(file_head):
         raise InvalidArgument(f"{archive_label} contains a file in the format {inner_format}; unpack both layers first")
-    for other_type in (SNAPSHOT_CONTENT, DUMP_CONTENT):
-        if other_type.matches_head(file_head):
+    for candidate_content_type in (SNAPSHOT_CONTENT, DUMP_CONTENT):
+        if candidate_content_type.matches_leading_bytes(file_head):
             raise InvalidArgument(
-                f"{archive_label} contains {other_type.name}, not {expected_type.name}: load it with "
-                f"{other_type.load_command}"
+                f"{archive_label} contains {candidate_content_type.name}, not {expected_type.name}: load it with "
+                f"{candidate_content_type.load_command}"
             )
     raise Corrupt(
         f"{archive_label} does not contain {expected_type.name}" if file_head else f"{archive_label} has no content"

@@ -21,10 +21,10 @@ from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import next_version
-from danube_raft.kv.relocation import REVISION_AND_ID_BUMP, relocate
+from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
-from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_any, load_native
+from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_native, load_native_or_etcd_snapshot
 from danube_raft.offline.state_time import StateTime
 from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
@@ -45,8 +45,8 @@ from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardSta
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
-_OTHER_SOURCES_HINT = "Use the data directory of another node, or a snapshot (--from)"
-_ACCESS_WARNING = (
+_TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot (--from)"
+_RESTORED_CREDENTIALS_WARNING = (
     "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants "
     "these permissions, even if they were removed or replaced later. Repeat those changes after the node has started"
 )
@@ -73,13 +73,13 @@ class SurvivingState(NamedTuple):
             f"time of that entry: {self.time.describe()}",
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
-            *_describe_access(self.machine.users),
+            *_describe_users_and_roles(self.machine.users),
             *[f"left out: {text}" for text in self.omissions],
             *[f"warning: {text}" for text in self.warnings],
         ]
 
 
-def _describe_access(users: Users) -> list[str]:
+def _describe_users_and_roles(users: Users) -> list[str]:
     """List all users and roles, without password hashes and token secrets.
 
     A recovery undoes every later revocation. The list is complete because the state cannot show what was revoked after
@@ -95,7 +95,7 @@ def _describe_access(users: Users) -> list[str]:
     for role, permissions in sorted(accounts.roles.items()):
         lines.append(f"  {role}: {'; '.join(map(_describe_permission, permissions)) or 'no permissions'}")
     lines.append(f"etcd auth enabled: {'yes' if accounts.is_enabled else 'no'}")
-    return [*lines, _ACCESS_WARNING] if names or accounts.roles else lines
+    return [*lines, _RESTORED_CREDENTIALS_WARNING] if names or accounts.roles else lines
 
 
 def _describe_user(user: User, account: Account) -> str:
@@ -104,8 +104,8 @@ def _describe_user(user: User, account: Account) -> str:
         parts.append("password")
     if user.admin:
         parts.append("admin")
-    items_by_label = {"roles": account.roles, "read": user.read, "write": user.write}
-    return "; ".join(parts + [f"{label} {', '.join(items)}" for label, items in items_by_label.items() if items])
+    grants_by_label = {"roles": account.roles, "read": user.read, "write": user.write}
+    return "; ".join(parts + [f"{label} {', '.join(grants)}" for label, grants in grants_by_label.items() if grants])
 
 
 def _describe_permission(permission: Permission) -> str:
@@ -118,9 +118,9 @@ def _describe_permission(permission: Permission) -> str:
 def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
-    With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`.
+    With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_native_or_etcd_snapshot`.
     """
-    snapshot = load_any(file)
+    snapshot = load_native_or_etcd_snapshot(file)
     return _state_from_snapshot(snapshot)._replace(
         omissions=snapshot.unsupported,
         warnings=snapshot.warnings,
@@ -139,7 +139,7 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
     Corrupt parts are skipped. Raises Corrupt if no state remains. Also raises NewerFormat or DiskFailed.
     """
     if identity is None:
-        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_OTHER_SOURCES_HINT}")
+        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_TRY_OTHER_BACKUP_HINT}")
     omissions: list[str] = []
     snapshot = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
     machine, position, time = snapshot.machine, snapshot.last_position, snapshot.time
@@ -147,15 +147,17 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
         try:
             for entry, entry_position in entries_after(path / "log", position):
                 machine.apply(entry)
-                position, time = entry_position, time.after_entry(entry.wall_ms)
+                position, time = entry_position, time.advanced_by_entry(entry.wall_ms)
         except Corrupt as error:
             omissions.append(f"{error.message}; using the log up to entry {position.index}")
-    saved_mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
-    if saved_mark is not None and saved_mark.position.index > position.index:
-        omissions.append(f"entries up to {saved_mark.position.index}, which this node had stored but has lost")
+    durable_mark_on_disk = MarkFile(path / durable_mark.FILE_NAME).read_mark()
+    if durable_mark_on_disk is not None and durable_mark_on_disk.position.index > position.index:
+        omissions.append(
+            f"entries up to {durable_mark_on_disk.position.index}, which this node had stored but has lost"
+        )
     if not position.index:
-        reasons = "; ".join(["", *omissions])
-        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_OTHER_SOURCES_HINT}")
+        skipped_data_text = "; ".join(["", *omissions])
+        raise Corrupt(f"{path} contains no recoverable state{skipped_data_text}. {_TRY_OTHER_BACKUP_HINT}")
     return SurvivingState(machine, position, time, tuple(omissions), _divergence_warnings(path, identity.cluster_id))
 
 
@@ -197,15 +199,15 @@ def create_cluster(
             identity = new_dir.load_or_create_identity(random_below)
             node_id, public_key = identity.node_id, identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
-            members = pack_configuration(
+            packed_configuration = pack_configuration(
                 Configuration((Member(node_id, VOTER, raft_address, client_address, public_key),))
             )
-            new_dir.save_founding_record(FoundingRecord(cluster_id, node_id, members, state.time.wall_ms))
+            new_dir.save_founding_record(FoundingRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms))
             identity = new_dir.join_cluster(cluster_id)
             if state.continues_revisions:
-                _continue_etcd_revisions(state.machine, members)
+                _continue_etcd_revisions(state.machine, packed_configuration)
             else:
-                relocate(state.machine, members)
+                relocate(state.machine, packed_configuration)
             _write_snapshot(path, state, cluster_id)
             _write_log(path, state, identity)
             AuthMarker(path).write(state.machine.users.accounts.is_enabled)
@@ -219,16 +221,19 @@ def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
     If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that
     snapshot. Counters and lease ids therefore advance as in `relocate`.
     """
-    history = machine.history
-    revision = history.revision + 1
-    for key in list(history.keys(*prefix_range(COUNTERS_PREFIX))):
-        if machine.reserved.covers(history, key):
-            old_record = history.records[key]
-            last_id = min(int(old_record[VALUE] or 0) + REVISION_AND_ID_BUMP, MAX_INTEGER)
-            history.put(
-                old_record, next_version(old_record, key, b"%d" % last_id, revision, 0, old_record[CREATED_AT_MS])
+    key_history = machine.history
+    revision = key_history.revision + 1
+    for key in list(key_history.keys(*prefix_range(COUNTERS_PREFIX))):
+        if machine.reserved.covers(key_history, key):
+            counter_record = key_history.records[key]
+            bumped_counter_value = min(int(counter_record[VALUE] or 0) + REVISION_AND_ID_INCREMENT, MAX_INTEGER)
+            key_history.put(
+                counter_record,
+                next_version(
+                    counter_record, key, b"%d" % bumped_counter_value, revision, 0, counter_record[CREATED_AT_MS]
+                ),
             )
-    machine.leases.next_id += REVISION_AND_ID_BUMP
+    machine.leases.next_id += REVISION_AND_ID_INCREMENT
     machine.configuration = configuration
 
 

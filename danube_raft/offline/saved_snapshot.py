@@ -4,7 +4,7 @@ The whole file is read, because an operator who checks a file needs to know whet
 is valid only if every checksum matches, the state machine can be restored from it, and the header and the state agree
 on the last entry.
 
-`load_native` reads the native format. `load_any` also reads etcd's format (`etcd_file/`).
+`load_native` reads the native format. `load_native_or_etcd_snapshot` also reads etcd's format (`etcd_file/`).
 
 `snapshot status`, `node recover` and `node verify` use this module. It never writes.
 """
@@ -70,7 +70,7 @@ class LoadedSnapshot(NamedTuple):
         return fields
 
 
-def load_any(path: Path, on_progress: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
+def load_native_or_etcd_snapshot(path: Path, on_progress: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
     """Read and verify a snapshot of danube-raft or etcd, or `member/snap/db`. `on_progress` receives a percentage.
 
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
@@ -122,15 +122,15 @@ def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
 
     Sizes are in bytes. `state_bytes` is the size that counts against the limit of a store.
     """
-    history = machine.history
+    key_history = machine.history
     return {
         "index": meta.index,
         "term": meta.term,
         "cluster_id": meta.cluster_id,
-        "revision": history.revision,
-        "compaction_revision": history.compaction_revision,
-        "keys": len(history.records),
-        "events": len(history.events),
+        "revision": key_history.revision,
+        "compaction_revision": key_history.compaction_revision,
+        "keys": len(key_history.records),
+        "events": len(key_history.events),
         "leases": len(machine.leases),
         "sessions": len(machine.sessions),
         "members": [member.raft_addr for member in read_configuration(machine).members],

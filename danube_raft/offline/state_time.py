@@ -33,7 +33,7 @@ class StateTime(NamedTuple):
     is_exact: bool = False
     """False: `wall_ms` is only a lower bound."""
 
-    def after_entry(self, entry_wall_ms: int) -> StateTime:
+    def advanced_by_entry(self, entry_wall_ms: int) -> StateTime:
         """The time after one more entry is applied."""
         return StateTime(entry_wall_ms, True) if entry_wall_ms else StateTime(self.wall_ms)
 
@@ -62,10 +62,12 @@ def derive_state_time(machine: Machine, configuration: Configuration) -> StateTi
     """The time of a state that danube-raft wrote. `configuration` is the state's membership."""
     if machine.wall_ms:
         return StateTime(machine.wall_ms, True)
-    versions = chain(machine.history.records.values(), machine.history.events)
+    record_versions = chain(machine.history.records.values(), machine.history.events)
     # Reserved keys do not count, because the reader of etcd's format may have created them just now.
     key_creation_times = (
-        version[CREATED_AT_MS] for version in versions if not has_prefix(version[KEY], RESERVED_PREFIXES)
+        record_version[CREATED_AT_MS]
+        for record_version in record_versions
+        if not has_prefix(record_version[KEY], RESERVED_PREFIXES)
     )
     membership_times = (change.wall_ms for change in configuration.history)
     return StateTime(max(chain((0,), key_creation_times, membership_times)))

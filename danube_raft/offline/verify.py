@@ -94,7 +94,7 @@ class _Verifier:
         self._was_node_started = True
         self._node_id = self._boot_epoch = self._max_logged_boot_epoch = 0
         self._intact_snapshots: list[SnapshotMeta] = []
-        self._last_entry = (0, 0)
+        self._last_log_term_and_index = (0, 0)
         """(term, index) of the last entry of the log."""
         self._newer_format_snapshot = ""
         """Name of the newest snapshot that only a later version can read."""
@@ -103,13 +103,15 @@ class _Verifier:
 
     def run(self) -> list[PartReport]:
         """Check all parts, in the order in which a starting node needs them."""
-        with self._catch_part_errors("format"):
+        with self._catch_and_report_errors("format"):
             self._data_dir.check_format()
         self._check_identity()
         self._check_snapshots()
         self._check_log()
         # Among several nodes, the most up-to-date node has the highest term here, and then the highest index.
-        term, index = max([self._last_entry, *[(meta.term, meta.index) for meta in self._intact_snapshots]])
+        term, index = max(
+            [self._last_log_term_and_index, *[(meta.term, meta.index) for meta in self._intact_snapshots]]
+        )
         if index:
             self._report_ok("last entry", f"{index} of term {term}")
         # A node increments its boot epoch before it writes anything.
@@ -125,7 +127,7 @@ class _Verifier:
 
     def _check_identity(self) -> None:
         has_identity = False
-        with self._catch_part_errors("identity"):
+        with self._catch_and_report_errors("identity"):
             identity = self._data_dir.read_identity()
             if identity is None:
                 self._report_ok("identity", "none yet: the node was never started")
@@ -137,17 +139,17 @@ class _Verifier:
             self._report_ok("identity", f"node {identity.node_id} {cluster_text}")
             self._node_id = identity.node_id
         if has_identity:
-            with self._catch_part_errors("node key"):
+            with self._catch_and_report_errors("node key"):
                 self._data_dir.read_secret_key()
                 self._report_ok("node key", "belongs to this node")
-        with self._catch_part_errors("boot epoch"):
+        with self._catch_and_report_errors("boot epoch"):
             self._boot_epoch = self._data_dir.read_boot_epoch()
             self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
-        with self._catch_part_errors("founding"):
+        with self._catch_and_report_errors("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
-            should_check_founding = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.read_founding_record() if should_check_founding else None
+            should_check_bootstrap_record = has_identity or exists(self._data_dir.path / "founding.json")
+            bootstrap_record = self._data_dir.read_founding_record() if should_check_bootstrap_record else None
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",
@@ -158,7 +160,11 @@ class _Verifier:
     def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR
         names: list[str] = []
-        with self._catch_part_errors(SNAPSHOTS_DIR), convert_os_errors(directory, "read"), suppress(FileNotFoundError):
+        with (
+            self._catch_and_report_errors(SNAPSHOTS_DIR),
+            convert_os_errors(directory, "read"),
+            suppress(FileNotFoundError),
+        ):
             names = sorted((file.name for file in directory.iterdir()), reverse=True)
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
@@ -173,7 +179,7 @@ class _Verifier:
 
     def _check_snapshot(self, part: str, path: Path) -> None:
         self._on_progress()
-        with self._catch_part_errors(part):
+        with self._catch_and_report_errors(part):
             try:
                 meta, machine = load_native(path, self._cluster_id)
             except NewerFormat:
@@ -196,26 +202,30 @@ class _Verifier:
         if not is_directory(self._data_dir.log_path):
             self._check_missing_log()
             return
-        with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._catch_part_errors("log"):
+        with (
+            closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log,
+            self._catch_and_report_errors("log"),
+        ):
             summary = log.open()
             purged_position, last_position, (term, vote) = summary.purged, summary.last, summary.hard_state
-            self._last_entry = last_position.term, last_position.index
+            self._last_log_term_and_index = last_position.term, last_position.index
             entries_text = (
                 f"entries {purged_position.index + 1} to {last_position.index}"
                 if last_position.index > purged_position.index
                 else "no entries"
             )
-            purge_text = (
+            purged_position_text = (
                 f" after entry {purged_position.index} of term {purged_position.term}" if purged_position.index else ""
             )
             self._report_ok(
                 "log",
-                f"{entries_text}{purge_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
+                f"{entries_text}{purged_position_text}, term {term}, vote {vote or 'none'}; "
+                "checksums and hash chain verified",
             )
-            with self._catch_part_errors("mark"):
+            with self._catch_and_report_errors("mark"):
                 self._check_durable_mark(summary, log)
             self._scan_boot_epochs(summary, log)
-            with self._catch_part_errors("start"):
+            with self._catch_and_report_errors("start"):
                 self._report_ok("start", self._describe_startup(summary, log))
 
     def _scan_boot_epochs(self, summary: LogSummary, log: InspectedLog) -> None:
@@ -232,7 +242,7 @@ class _Verifier:
 
     def _check_missing_log(self) -> None:
         mark = DurableMark()
-        with self._catch_part_errors("mark"):
+        with self._catch_and_report_errors("mark"):
             mark = self._read_durable_mark() if self._was_node_started else DurableMark()
         if mark != DurableMark():
             self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
@@ -270,8 +280,10 @@ class _Verifier:
         """
         for meta in self._intact_snapshots:
             if not summary.purged.index <= meta.index <= summary.last.index:
-                is_after_log = meta.index > summary.last.index
-                position_text = "after the last entry of the log" if is_after_log else "before the start of the log"
+                is_snapshot_ahead_of_log = meta.index > summary.last.index
+                position_text = (
+                    "after the last entry of the log" if is_snapshot_ahead_of_log else "before the start of the log"
+                )
                 self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position_text}")
                 continue
             log_position = log.position_at(meta.index)
@@ -302,7 +314,7 @@ class _Verifier:
     # ---------------------------------------------------------------- findings
 
     @contextmanager
-    def _catch_part_errors(self, part: str) -> Iterator[None]:
+    def _catch_and_report_errors(self, part: str) -> Iterator[None]:
         try:
             yield
         except _ERROR_TYPES_BY_SEVERITY as error:

@@ -33,7 +33,7 @@ def tick_follower(state: RaftState) -> None:
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
     elif state.writes.is_stalled(state.now, state.config.election_max_ms):
-        state.election_at = state.now + state.random_retry_ms()
+        state.election_at = state.now + state.random_election_backoff_ms()
     else:
         become_pre_candidate(state)
 
@@ -43,7 +43,7 @@ def tick_candidate(state: RaftState) -> None:
     if state.now < state.election_at:
         return
     if state.writes.is_stalled(state.now, state.config.election_max_ms):
-        state.election_at = state.now + state.random_retry_ms()
+        state.election_at = state.now + state.random_election_backoff_ms()
         return
     if state.role == CANDIDATE and False not in state.votes.values():
         state.timed_out_elections += 1
@@ -54,7 +54,7 @@ def on_durable(state: RaftState) -> None:
     """Count the candidate's own vote once it is durable, and start the timer, because the requests are sent now."""
     if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_write_seq:
         state.votes[state.node_id] = True
-        backoff_ms = state.random_retry_ms() << min(state.timed_out_elections, 8)
+        backoff_ms = state.random_election_backoff_ms() << min(state.timed_out_elections, 8)
         state.election_at = state.now + min(backoff_ms, state.config.election_max_ms)
         _count_votes(state)
 
@@ -85,7 +85,7 @@ def become_pre_candidate(state: RaftState) -> None:
     state.role = PRE_CANDIDATE
     state.leader_id = 0
     state.votes = {state.node_id: True}
-    state.election_at = state.now + state.random_retry_ms()
+    state.election_at = state.now + state.random_election_backoff_ms()
     request = peer.RequestPreVote(state.term + 1, state.log.last_index, state.log.last_term)
     for voter in state.membership.other_voters(state.node_id):
         state.send(voter, request)
@@ -100,7 +100,7 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     state.election_at = NEVER
     state.verified_index = state.commit_index
     state.set_hard_state(state.term + 1, state.node_id)
-    state.vote_write_seq = state.writes.barrier_seq
+    state.vote_write_seq = state.writes.durability_barrier_seq
     request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)
     for voter in state.membership.other_voters(state.node_id):
         state.send_when_durable(voter, request)
@@ -120,7 +120,7 @@ def on_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply
     """Count a granted or rejected vote of this term. A rejection may bring the next round forward."""
     state.votes[header.sender] = message.granted
     if not message.granted and state.election_at != NEVER:
-        state.election_at = min(state.election_at, state.now + state.random_retry_ms())
+        state.election_at = min(state.election_at, state.now + state.random_election_backoff_ms())
     _count_votes(state)
 
 

@@ -85,7 +85,7 @@ class Core:
         payload = pack_configuration(configuration)
         state.append(Entry(1, 1, KIND_CONFIGURATION, 0, wall_ms, NO_ORIGIN, payload))
         # This cluster has never had a leader, so there is none to wait for.
-        state.election_at = state.now + state.random_retry_ms()
+        state.election_at = state.now + state.random_election_backoff_ms()
         candidate.campaign_if_sole_voter(state)
 
     def step(self, header: peer.Header, message: peer.Message, now: int) -> None:
@@ -152,15 +152,15 @@ class Core:
         target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
         return transfer.start(state, target_id)
 
-    def read_index(self, read_id: ReadId, now: int, witnessed_term: int = 0) -> None:
+    def read_index(self, read_id: ReadId, now: int, requester_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
 
-        `witnessed_term` is the term in which the requesting node forwarded the read, or 0 if it must not be counted.
+        `requester_term` is the term in which the requesting node forwarded the read, or 0 if it must not be counted.
         """
         state = self._state
         state.advance_time(now)
         if state.role == LEADER:
-            leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if witnessed_term == state.term else 0)
+            leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if requester_term == state.term else 0)
         else:
             state.read_results.append((read_id, NOT_LEADER))
 
@@ -194,7 +194,7 @@ class Core:
 
     def on_applied(self, index: int) -> None:
         """Report that the state machine has applied everything up to `index`."""
-        self._state.delivery.applied_to(index)
+        self._state.delivery.advance_applied_index(index)
 
     def purge(self, index: int, now: int) -> None:
         """Drop the log up to `index`, which a durable snapshot replaces. The caller purges the disk."""
@@ -220,7 +220,7 @@ class Core:
         state.advance_time(now)
         if state.role != FOLLOWER or state.passive or state.pending_snapshot is not None or index <= state.commit_index:
             return None
-        write_seq = state.writes.issue_install(state.now, state.log.last_index)
+        write_seq = state.writes.issue_snapshot_install(state.now, state.log.last_index)
         state.pending_snapshot = PendingSnapshot(write_seq, index, term, configuration, stamp_ms)
         return write_seq
 
@@ -359,7 +359,7 @@ class Core:
     @property
     def committed_configuration(self) -> ConfigurationEntry:
         """The newest configuration that is known to be committed, with its index."""
-        return self._state.membership.latest_up_to(self._state.commit_index)
+        return self._state.membership.configuration_entry_at(self._state.commit_index)
 
     @property
     def is_changing_membership(self) -> bool:
@@ -470,7 +470,7 @@ class Core:
         return self._state.passive
 
     @property
-    def passive_commit_index(self) -> int:
+    def read_only_node_commit_index(self) -> int:
         """On a passive node: the commit index, once it covers every committed entry of its log; -1 before."""
         state = self._state
         commit_index = state.commit_index

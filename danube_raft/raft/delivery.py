@@ -3,8 +3,8 @@
 - Each entry after the purged index is delivered once per boot, in order, when it is both committed and locally durable:
   `applied ≤ delivered ≤ min(commit, durable)`.
 - A state machine that has loaded a snapshot receives only the entries after it (`skip_to`).
-- At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `applied_to` returns the
-  credit.
+- At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `advance_applied_index`
+  returns the credit.
 - Entries that are not in memory are read from disk in chunks. Replay after a restart takes the same path.
 """
 
@@ -38,7 +38,7 @@ class Delivery:
         self._unapplied_bytes = 0
         self._prefetched_entries: deque[Entry] = deque()
 
-    def applied_to(self, index: int) -> None:
+    def advance_applied_index(self, index: int) -> None:
         """The state machine has applied everything up to `index`. A duplicate report has no effect."""
         assert index <= self.delivered_index, "only delivered entries can be applied"
         unapplied_sizes = self._unapplied_sizes
@@ -50,7 +50,7 @@ class Delivery:
         """The state machine has loaded a snapshot up to `index`: deliver only the entries after it."""
         if index <= self.delivered_index:
             # The state machine skips these entries and never reports them as applied. Return their credit.
-            self.applied_to(index)
+            self.advance_applied_index(index)
             return
         self.delivered_index = self.applied_index = index
         self._unapplied_sizes.clear()

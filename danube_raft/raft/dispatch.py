@@ -65,11 +65,11 @@ MESSAGE_HANDLERS: dict[str, dict[type[peer.Message], Handler]] = {
         peer.PreVoteReply: _ignore,
         peer.RequestVote: follower.reject_vote,
         peer.VoteReply: _ignore,
-        peer.AppendEntries: leader.on_second_leader,
+        peer.AppendEntries: leader.fail_on_duplicate_leader,
         peer.AppendReply: leader.on_append_reply,
-        peer.Heartbeat: leader.on_second_leader,
+        peer.Heartbeat: leader.fail_on_duplicate_leader,
         peer.HeartbeatReply: leader.on_heartbeat_reply,
-        peer.TimeoutNow: leader.on_second_leader,
+        peer.TimeoutNow: leader.fail_on_duplicate_leader,
     },
 }
 

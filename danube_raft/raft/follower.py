@@ -39,16 +39,16 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
         return
     prev_index, entries = message.prev_index, message.entries
     if prev_index <= state.commit_index:
-        committed_count = state.commit_index - prev_index
+        already_committed_count = state.commit_index - prev_index
         _check_committed_term(state, header.sender, prev_index, message.prev_term)
-        for entry in entries[:committed_count]:
+        for entry in entries[:already_committed_count]:
             _check_committed_term(state, header.sender, entry.index, entry.term)
-        prev_index, entries = state.commit_index, entries[committed_count:]
+        prev_index, entries = state.commit_index, entries[already_committed_count:]
     elif not state.log.matches(prev_index, message.prev_term):
         _reject_append(state, header.sender, message)
         return
     if state.passive:
-        _verify_entries(state, prev_index, entries)
+        _match_entries_without_append(state, prev_index, entries)
         state.commit_to(min(message.commit_index, state.verified_index))
         return
     # Acknowledge only what this message covers. Committed entries after it are not yet compared with the
@@ -101,7 +101,7 @@ def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:
             state.append(entry)
 
 
-def _verify_entries(state: RaftState, prev_index: int, entries: tuple[Entry, ...]) -> None:
+def _match_entries_without_append(state: RaftState, prev_index: int, entries: tuple[Entry, ...]) -> None:
     """Find out how far the log of a passive node matches the leader's, without changing it."""
     match_index = prev_index
     for entry in entries:

@@ -35,7 +35,7 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, ORIGIN_NODE_ID, Entry
 
 OVERLOADED = Rejection("overloaded", 0)
-MAX_DEFER_MS = 5
+MAX_SEND_DELAY_MS = 5
 """The longest deferral of entries and of the commit index for a peer on which nothing is waiting for them."""
 MAX_DEFERRED_ENTRIES = 64
 """A peer that lags by more entries than this receives them immediately."""
@@ -80,16 +80,16 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     return None
 
 
-def read_index(state: RaftState, read_id: ReadId, witness_id: int) -> None:
-    """Confirm leadership for a read: immediately if this node and `witness_id` form a quorum, or else by a round.
+def read_index(state: RaftState, read_id: ReadId, same_term_requester_id: int) -> None:
+    """Confirm leadership for a read: at once if this node and `same_term_requester_id` are a quorum, else by a round.
 
-    `witness_id` is a node that was in this term after the read arrived, or 0.
+    `same_term_requester_id` is a node that was in this term after the read arrived, or 0.
     """
     leader_state, membership = state.as_leader, state.membership
     if (
-        witness_id
+        same_term_requester_id
         and state.commit_index >= leader_state.term_start_index
-        and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, witness_id: 1})
+        and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, same_term_requester_id: 1})
     ):
         _complete_read(state, leader_state, read_id, state.commit_index)
     elif not leader_state.reads.add(read_id):
@@ -107,7 +107,7 @@ def tick(state: RaftState) -> None:
     if state.now < leader_state.heartbeat_at:
         return
     timeout_ms = state.config.election_max_ms
-    if state.writes.is_stalled(state.now, timeout_ms) or state.now - quorum_replied_at(state) > timeout_ms:
+    if state.writes.is_stalled(state.now, timeout_ms) or state.now - last_quorum_contact_at(state) > timeout_ms:
         state.become_follower(state.term, 0)
         return
     # ReadIndex rounds do not postpone this timer. Otherwise a partitioned leader would never step down under a steady
@@ -172,7 +172,7 @@ def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendR
     progress = state.as_leader.peers.get(header.sender)
     if progress is None:
         return
-    _record_reply(state, progress, message.counted)
+    _record_peer_liveness(state, progress, message.counted)
     if message.success:
         _handle_ack(state, progress, message.match_index, message.counted)
         transfer.on_ack(state, state.as_leader, header.sender)
@@ -185,7 +185,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     progress = state.as_leader.peers.get(header.sender)
     if progress is None:
         return
-    _record_reply(state, progress, message.counted)
+    _record_peer_liveness(state, progress, message.counted)
     if message.counted:
         progress.read_round = max(progress.read_round, message.round)
     progress.low_space = message.low_space
@@ -206,12 +206,12 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
         _send_append(state, header.sender, progress, ())
 
 
-def on_second_leader(state: RaftState, header: peer.Header, message: peer.Message) -> None:
+def fail_on_duplicate_leader(state: RaftState, header: peer.Header, message: peer.Message) -> None:
     """Fail, because a second leader in this term violates Election Safety."""
     raise AssertionError(f"node {header.sender} also leads term {state.term}: {type(message).__name__}")
 
 
-def _record_reply(state: RaftState, progress: PeerProgress, counts_for_quorum: bool) -> None:
+def _record_peer_liveness(state: RaftState, progress: PeerProgress, counts_for_quorum: bool) -> None:
     if counts_for_quorum:
         progress.replied_at = state.now
     else:
@@ -260,25 +260,27 @@ def flush(state: RaftState) -> None:
     if leader_state.has_pending_change:
         membership_change.advance(state, leader_state)
     last_index, commit_index = state.log.last_index, state.commit_index
-    defer_deadline, leader_state.flush_deferred_at = leader_state.flush_deferred_at, NEVER
-    is_deferral_over = state.now >= defer_deadline
+    deferred_send_deadline, leader_state.flush_deferred_at = leader_state.flush_deferred_at, NEVER
+    is_deferred_send_due = state.now >= deferred_send_deadline
     if leader_state.reads.pending_count:
-        _send_read_round(state, leader_state, is_deferral_over)
+        _send_read_round(state, leader_state, is_deferred_send_due)
         _confirm_reads(state, leader_state)
         if leader_state.reads.pending_count and leader_state.read_quorum is not None:
             leader_state.flush_deferred_at = (
-                state.now + MAX_DEFER_MS if is_deferral_over else min(defer_deadline, state.now + MAX_DEFER_MS)
+                state.now + MAX_SEND_DELAY_MS
+                if is_deferred_send_due
+                else min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
             )
-    if is_deferral_over:
+    if is_deferred_send_due:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
         if (
             progress.next_index <= last_index
-            and not is_deferral_over
-            and _can_defer(state, leader_state, peer_id, progress)
+            and not is_deferred_send_due
+            and _can_defer_append(state, leader_state, peer_id, progress)
         ):
-            leader_state.flush_deferred_at = min(defer_deadline, state.now + MAX_DEFER_MS)
+            leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
         elif progress.next_index <= last_index or progress.state == PROBE:
             _maybe_send_append(state, peer_id, progress)
         if progress.state == SNAPSHOT:
@@ -289,13 +291,13 @@ def flush(state: RaftState) -> None:
             and progress.state == REPLICATE
         ):
             # The commit index did not travel with entries.
-            if progress.awaited_index > progress.sent_commit_index or is_deferral_over:
+            if progress.awaited_index > progress.sent_commit_index or is_deferred_send_due:
                 _send_append(state, peer_id, progress, ())
             else:
-                leader_state.flush_deferred_at = min(defer_deadline, state.now + MAX_DEFER_MS)
+                leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
 
 
-def _can_defer(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
+def _can_defer_append(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
     """Whether this peer's new entries may be deferred and batched with later entries."""
     if (
         progress.state != REPLICATE
@@ -324,23 +326,25 @@ def _deferrable_peers(state: RaftState, leader_state: LeaderState) -> set[int]:
     for _, _, peer_id in sorted(tie_breakers):
         match_indexes[peer_id] = leader_state.peers[peer_id].quorum_match_index
     ranked_nodes = sorted(match_indexes, key=match_indexes.__getitem__, reverse=True)
-    return match_indexes.keys() - quorum.first_quorum(state.membership.voters, state.membership.outgoing, ranked_nodes)
+    return match_indexes.keys() - quorum.highest_ranked_quorum(
+        state.membership.voters, state.membership.outgoing, ranked_nodes
+    )
 
 
-def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferral_over: bool) -> None:
+def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferred_send_due: bool) -> None:
     """Start a round if reads wait for one.
 
-    With `is_deferral_over`, `MAX_DEFER_MS` has passed, so every peer gets the newest round.
+    With `is_deferred_send_due`, `MAX_SEND_DELAY_MS` has passed, so every peer gets the newest round.
     """
-    previous_targets = leader_state.read_quorum
-    if is_deferral_over:
+    previous_read_quorum = leader_state.read_quorum
+    if is_deferred_send_due:
         leader_state.read_quorum = None
     if leader_state.reads.start_round(state.commit_index):
         _send_heartbeats(
             state, leader_state, leader_state.peers if leader_state.read_quorum is None else leader_state.read_quorum
         )
-    elif is_deferral_over and previous_targets is not None:
-        _send_heartbeats(state, leader_state, leader_state.peers.keys() - previous_targets)
+    elif is_deferred_send_due and previous_read_quorum is not None:
+        _send_heartbeats(state, leader_state, leader_state.peers.keys() - previous_read_quorum)
 
 
 def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
@@ -353,7 +357,9 @@ def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
         _complete_read(state, leader_state, read_id, index)
     if read_results and leader_state.read_quorum is None:
         ranked_nodes = sorted(acked_rounds, key=acked_rounds.__getitem__, reverse=True)
-        leader_state.read_quorum = quorum.first_quorum(state.membership.voters, state.membership.outgoing, ranked_nodes)
+        leader_state.read_quorum = quorum.highest_ranked_quorum(
+            state.membership.voters, state.membership.outgoing, ranked_nodes
+        )
 
 
 def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -> None:
@@ -427,7 +433,7 @@ def _limit_entries_to_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[
 # ---------------------------------------------------------------- CheckQuorum
 
 
-def quorum_replied_at(state: RaftState) -> int:
+def last_quorum_contact_at(state: RaftState) -> int:
     """The latest time such that a quorum of voters has replied at or after it in this term."""
     leader_state = state.as_leader
     reply_times = {peer_id: progress.replied_at for peer_id, progress in leader_state.peers.items()}

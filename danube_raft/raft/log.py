@@ -96,11 +96,11 @@ class Log:
         greater term before i.
         """
         index = min(index, self.last_index)
-        term_position = bisect_right(self._term_first_indexes, index) - 1
-        while term_position > 0 and self._terms[term_position] > term:
-            index = self._term_first_indexes[term_position] - 1
-            term_position -= 1
-        return index if term_position > 0 or self._terms[0] <= term else self.purged_index
+        term_list_index = bisect_right(self._term_first_indexes, index) - 1
+        while term_list_index > 0 and self._terms[term_list_index] > term:
+            index = self._term_first_indexes[term_list_index] - 1
+            term_list_index -= 1
+        return index if term_list_index > 0 or self._terms[0] <= term else self.purged_index
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this end is at least as up to date as this one (§5.4.1 of the Raft paper)."""
@@ -135,9 +135,9 @@ class Log:
     def purge(self, index: int) -> None:
         """Drop the entries up to `index`. Only the term of the last one stays known."""
         assert self.purged_index <= index <= self.last_index
-        term_position = bisect_right(self._term_first_indexes, index)
-        self._term_first_indexes[:term_position] = [index]
-        self._terms[:term_position] = [self._terms[term_position - 1]]
+        term_list_index = bisect_right(self._term_first_indexes, index)
+        self._term_first_indexes[:term_list_index] = [index]
+        self._terms[:term_list_index] = [self._terms[term_list_index - 1]]
         for purged_entry_index in range(self.first_cached_index, index + 1):
             self._cache_bytes -= len(self._cache.pop(purged_entry_index).payload) + ENTRY_OVERHEAD_BYTES
         self.first_cached_index = max(self.first_cached_index, index + 1)

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from danube_raft.wire.term_starts import UNKNOWN_CHAIN, TermStart
+from danube_raft.wire.term_starts import UNKNOWN_CHAIN_HASH, TermStart
 
 
 class LogOutline(NamedTuple):
@@ -57,25 +57,25 @@ def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
     return 0
 
 
-def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, compared_index: int) -> int:
+def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, chain_hash_index: int) -> int:
     """Return the index of a follower's entry that conflicts with the leader's history, or 0 if there is none.
 
-    `commit_index` is the follower's. The chains of both outlines are those at `compared_index`. The result 0 is final
+    `commit_index` is the follower's. The chains of both outlines are those at `chain_hash_index`. The result 0 is final
     only if that index is `last_shared_index`.
     """
     leader_term_starts = {start.term: start for start in leader.term_starts}
     for follower_start in follower.term_starts:
         leader_start = leader_term_starts.get(follower_start.term, follower_start)
-        if follower_start != leader_start and UNKNOWN_CHAIN not in (follower_start.chain, leader_start.chain):
+        if follower_start != leader_start and UNKNOWN_CHAIN_HASH not in (follower_start.chain, leader_start.chain):
             return follower_start.index
     if _lacks_entry(leader, commit_index, follower.term_at(commit_index)):
         return commit_index
     last_term = follower.term_starts[-1].term
     if last_term == leader.term_starts[-1].term and _lacks_entry(leader, follower.last_index, last_term):
         return follower.last_index
-    has_same_term = follower.term_at(compared_index) == leader.term_at(compared_index)
+    has_same_term = follower.term_at(chain_hash_index) == leader.term_at(chain_hash_index)
     if has_same_term and follower.chain and leader.chain and follower.chain != leader.chain:
-        return compared_index
+        return chain_hash_index
     return 0
 
 
@@ -85,6 +85,6 @@ def _lacks_entry(log: LogOutline, index: int, term: int | None) -> bool:
         return True
     if term is None:
         return False
-    known_term = log.term_at(index)
+    term_in_log = log.term_at(index)
     # Before the first row, only an upper bound is known, because terms never decrease along a log.
-    return term > log.term_starts[0].term if known_term is None else term != known_term
+    return term > log.term_starts[0].term if term_in_log is None else term != term_in_log

@@ -37,29 +37,29 @@ class Membership:
         self._history = [
             ConfigurationEntry(index, unpack_configuration(payload)) for index, payload in stored_configurations
         ]
-        self._activate_latest()
+        self._activate_latest_configuration()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Activate `configuration`, which was appended at `index`."""
         assert not self._history or self._history[-1].entry_index < index, "configurations are appended in order"
         self._history.append(ConfigurationEntry(index, configuration))
-        self._activate_latest()
+        self._activate_latest_configuration()
 
     def truncate(self, first_index: int) -> None:
         """Drop the configurations from index `first_index` on."""
         while self._history and self._history[-1].entry_index >= first_index:
             self._history.pop()
-        self._activate_latest()
+        self._activate_latest_configuration()
 
     def install_snapshot(self, index: int, configuration: Configuration) -> None:
         """Replace the configurations up to `index` with a snapshot's configuration. Later configurations are kept."""
         later_configurations = [entry for entry in self._history if entry.entry_index > index]
         self._history = [ConfigurationEntry(index, configuration), *later_configurations]
-        self._activate_latest()
+        self._activate_latest_configuration()
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration in force after the entry at `index`."""
-        return self.latest_up_to(index).configuration
+        return self.configuration_entry_at(index).configuration
 
     def can_campaign(self, node_id: int, commit_index: int) -> bool:
         """Whether `node_id` is a voter in a configuration that is committed or may still be."""
@@ -75,7 +75,7 @@ class Membership:
         """Index of the newest configuration; 0: there is none."""
         return self._history[-1].entry_index if self._history else 0
 
-    def latest_up_to(self, index: int) -> ConfigurationEntry:
+    def configuration_entry_at(self, index: int) -> ConfigurationEntry:
         """The newest configuration up to `index`, or an empty configuration at index 0 if there is none."""
         return next((entry for entry in reversed(self._history) if entry.entry_index <= index), _NO_CONFIGURATION)
 
@@ -103,7 +103,7 @@ class Membership:
         voter_ids = dict.fromkeys((*self.voters, *self.outgoing))
         return tuple([voter for voter in voter_ids if voter != node_id])
 
-    def _activate_latest(self) -> None:
+    def _activate_latest_configuration(self) -> None:
         self.configuration = self._history[-1].configuration if self._history else Configuration()
         self._member_ids = frozenset([member.node_id for member in self.configuration.members])
         self.voters = self.configuration.voters

@@ -58,7 +58,7 @@ def set_joining(state: RaftState, leader_state: LeaderState, node_id: int, *, is
     """Start or stop replicating to a node that is not yet a member, so that it can catch up."""
     if is_joining:
         leader_state.joining_nodes.add(node_id)
-        _track_progress(state, leader_state, node_id)
+        _ensure_peer_progress(state, leader_state, node_id)
     else:
         leader_state.joining_nodes.discard(node_id)
         leader_state.has_pending_change = True
@@ -96,9 +96,9 @@ def _append_configuration(
     leader_state.has_pending_change = True
     state.append_as_leader(KIND_CONFIGURATION, pack_configuration(configuration), wall_ms)
     for node_id in state.membership.peer_ids(state.node_id):
-        _track_progress(state, leader_state, node_id)
+        _ensure_peer_progress(state, leader_state, node_id)
 
 
-def _track_progress(state: RaftState, leader_state: LeaderState, node_id: int) -> None:
+def _ensure_peer_progress(state: RaftState, leader_state: LeaderState, node_id: int) -> None:
     if node_id not in leader_state.peers:
         leader_state.peers[node_id] = PeerProgress(state.log.last_index, state.now)

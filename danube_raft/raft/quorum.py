@@ -19,8 +19,12 @@ PENDING = "open"
 
 def quorum_value(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], values: Mapping[int, int]) -> int:
     """The highest value that a quorum has reached. A voter without a value counts as 0."""
-    incoming_value = _majority_value(voters, values)
-    return min(incoming_value, _majority_value(outgoing_voters, values)) if outgoing_voters else incoming_value
+    new_voters_majority_value = _majority_value(voters, values)
+    return (
+        min(new_voters_majority_value, _majority_value(outgoing_voters, values))
+        if outgoing_voters
+        else new_voters_majority_value
+    )
 
 
 def tally(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:
@@ -33,7 +37,9 @@ def tally(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], votes: Mapp
     return PENDING if PENDING in results else WON
 
 
-def first_quorum(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], ranked_nodes: Sequence[int]) -> set[int]:
+def highest_ranked_quorum(
+    voters: tuple[int, ...], outgoing_voters: tuple[int, ...], ranked_nodes: Sequence[int]
+) -> set[int]:
     """The earliest nodes in `ranked_nodes` that together form a quorum."""
     members: set[int] = set()
     for voter_set in (voters, outgoing_voters):

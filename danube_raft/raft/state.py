@@ -199,9 +199,9 @@ class RaftState:
     def resume_election_timer(self) -> None:
         """Restart the timer if it expired while this node was unable to campaign."""
         if self.election_at == NEVER and self.role == FOLLOWER:
-            self.election_at = self.now + self.random_retry_ms()
+            self.election_at = self.now + self.random_election_backoff_ms()
 
-    def random_retry_ms(self) -> int:
+    def random_election_backoff_ms(self) -> int:
         """A random pause after a lost or split election."""
         return self.random.randrange(self.config.retry_min_ms, self.config.retry_max_ms + 1)
 
@@ -224,7 +224,9 @@ class RaftState:
         """
         if self.has_active_leader():
             self.leader_contact_at = self.now - self.config.election_min_ms
-            self.election_at = min(self.election_at, self.now + self.config.heartbeat_ms + self.random_retry_ms())
+            self.election_at = min(
+                self.election_at, self.now + self.config.heartbeat_ms + self.random_election_backoff_ms()
+            )
 
     def has_active_leader(self) -> bool:
         """Whether this node is the leader, or heard from one so recently that an election would be disruptive."""
@@ -253,7 +255,7 @@ class RaftState:
             self.set_hard_state(term, 0)
             self.verified_index = self.commit_index
         if self.role in (PRE_CANDIDATE, CANDIDATE):
-            self.election_at = self.now + self.random_retry_ms()
+            self.election_at = self.now + self.random_election_backoff_ms()
         elif self.role == LEADER:
             self.restart_election_timer()
         self.role = FOLLOWER

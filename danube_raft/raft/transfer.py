@@ -35,7 +35,7 @@ def start(state: RaftState, target_id: int) -> Rejection | None:
         return (
             None if leader_state.transfer.target == target_id else Rejection(TRANSFERRING, leader_state.transfer.target)
         )
-    if not _is_eligible(state, leader_state, target_id):
+    if not _is_eligible_transfer_target(state, leader_state, target_id):
         return Rejection("unfit", 0)
     leader_state.transfer = LeadershipTransfer(target_id, state.now + state.config.election_min_ms)
     maybe_send_timeout_now(state, leader_state)
@@ -48,11 +48,11 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
     `include_unreported`: include voters that have not reported their disk space in this term.
     """
     leader_state = state.as_leader
-    accepted_low_space_values = (False, None) if include_unreported else (False,)
+    eligible_disk_states = (False, None) if include_unreported else (False,)
     candidates = [
         peer_id
         for peer_id, progress in leader_state.peers.items()
-        if progress.low_space in accepted_low_space_values and _is_eligible(state, leader_state, peer_id)
+        if progress.low_space in eligible_disk_states and _is_eligible_transfer_target(state, leader_state, peer_id)
     ]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
     # eligible, but is only being probed.
@@ -91,7 +91,7 @@ def tick(state: RaftState, leader_state: LeaderState) -> None:
     maybe_send_timeout_now(state, leader_state)
 
 
-def _is_eligible(state: RaftState, leader_state: LeaderState, peer_id: int) -> bool:
+def _is_eligible_transfer_target(state: RaftState, leader_state: LeaderState, peer_id: int) -> bool:
     progress = leader_state.peers.get(peer_id)
     return (
         progress is not None

@@ -99,21 +99,21 @@ class LogWrites:
         self._hard_state = hard_state
 
     @property
-    def barrier_seq(self) -> int:
+    def durability_barrier_seq(self) -> int:
         """The seq of the write after which everything accepted so far is durable."""
         return self.seq + 1 if self.is_dirty else self.seq
 
     def hold_until_durable(self, message: PeerMessage) -> bool:
         """Hold `message` until everything accepted so far is durable. Returns False if no wait is needed."""
-        seq = self.barrier_seq
+        seq = self.durability_barrier_seq
         if seq <= self.durable_seq:
             return False
         if self.held_messages:
-            last_held = self.held_messages[-1]
+            last_held_message = self.held_messages[-1]
             if (
-                last_held.seq == seq
-                and last_held.peer_message.receiver == message.receiver
-                and _supersedes(message, last_held.peer_message)
+                last_held_message.seq == seq
+                and last_held_message.peer_message.receiver == message.receiver
+                and _supersedes(message, last_held_message.peer_message)
             ):
                 self.held_messages.pop()
         self.held_messages.append(HeldMessage(seq, message))
@@ -135,7 +135,7 @@ class LogWrites:
         self.is_dirty = False
         return write
 
-    def issue_install(self, now: int, last_index: int) -> int:
+    def issue_snapshot_install(self, now: int, last_index: int) -> int:
         """The seq of a snapshot's installation, after all writes that were taken.
 
         The log keeps its last index until the installation is durable.

@@ -35,7 +35,7 @@ class AuthMarker:
         with convert_os_errors(self.path, "write"):
             DISK.write_atomically(self.path, (0, _ENABLED if is_enabled else _DISABLED))
 
-    def exposure_error(self) -> ConfigInvalid:
+    def exposed_without_auth_error(self) -> ConfigInvalid:
         """The error with which an exposed node exits."""
         return ConfigInvalid(
             "authentication is enabled, but other hosts could reach client_listen or raft_listen of this node without "

@@ -56,7 +56,7 @@ MAX_PREVIOUS_IDS = 16
 MAX_ID_CHANGES = 2
 """A disk that forces more node ID changes than this within `ID_CHANGE_WINDOW_MS` is considered faulty."""
 ID_CHANGE_WINDOW_MS = 3_600_000
-RECOVERED_DIR, RECOVERED_TEMP_DIR = "recovered", "recovered.tmp"
+RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR = "recovered", "recovered.tmp"
 """Subdirectories that exist while `danube-raft node recover` is in progress."""
 SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
@@ -77,13 +77,13 @@ _STATE_FILES = frozenset(
     for suffix in ("", ".tmp")
 )
 """The files that hold a node's persistent state. A directory without them is treated as new."""
-_NODE_FILES = _STATE_FILES | {
-    "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERED_DIR, RECOVERED_TEMP_DIR,
+_KNOWN_DATA_DIR_ENTRIES = _STATE_FILES | {
+    "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR,
     SET_ASIDE, TEMP_DIR_NAME,
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""
-_NODE_MARKER_FILES = frozenset(
-    ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERED_DIR, RECOVERED_TEMP_DIR)
+_FILES_IDENTIFYING_DATA_DIR = frozenset(
+    ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)
 )
 """Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
 _FORMAT_FILE_REMEDY = (
@@ -136,7 +136,7 @@ class DataDir(LockedDir):
     def is_new(self) -> bool:
         """Whether the directory holds no state of a node. Creates nothing, and needs no lock."""
         with self._convert_errors("open it"):
-            return not any(exists(self.path / name) for name in (*_STATE_FILES, RECOVERED_DIR))
+            return not any(exists(self.path / name) for name in (*_STATE_FILES, RECOVERY_STAGING_DIR))
 
     def has_store(self) -> bool:
         """Whether the node has a log or belongs to a cluster. A node that still waits for its seeds has neither."""
@@ -192,8 +192,8 @@ class DataDir(LockedDir):
         """Read the node's identity, or return None in a new directory. Raises Corrupt."""
         fields = self._read_json("identity.json")
         if fields is None:
-            epoch_fields = self._read_json("boot_epoch.json")
-            if exists(self.log_path) or (epoch_fields is not None and epoch_fields["boot_epoch"] != 0):
+            boot_epoch_json = self._read_json("boot_epoch.json")
+            if exists(self.log_path) or (boot_epoch_json is not None and boot_epoch_json["boot_epoch"] != 0):
                 raise self._corrupt_error("identity.json", "is missing, but the node was started before")
             return None
         previous_ids, id_change_times = tuple(fields["replaces"]), tuple(fields["renewed_at"])
@@ -371,7 +371,7 @@ class DataDir(LockedDir):
         self._write_lock_holder(identity.node_id)
 
     def _check_format(self) -> None:
-        if any(exists(self.path / name) for name in (RECOVERED_DIR, RECOVERED_TEMP_DIR)):
+        if any(exists(self.path / name) for name in (RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)):
             raise Corrupt(f"`danube-raft node recover` was interrupted in {self.path}: run it again")
         try:
             fields = self._read_json("format.json")
@@ -402,17 +402,18 @@ class DataDir(LockedDir):
         """
         DISK.make_directory(self.path)
         names = {file.name for file in self.path.iterdir()}
-        foreign_names = (
+        conflicting_file_names = (
             sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE})
-            if not names & _NODE_MARKER_FILES
+            if not names & _FILES_IDENTIFYING_DATA_DIR
             else []
         )
-        if foreign_names:
+        if conflicting_file_names:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} contains {foreign_names[0]!r} but is not a node's data directory; "
+                f"data_dir = {str(self.path)!r} contains {conflicting_file_names[0]!r} "
+                "but is not a node's data directory; "
                 "choose a dedicated directory"
             )
-        if names <= _NODE_FILES and not is_system_or_home_dir(self.path):
+        if names <= _KNOWN_DATA_DIR_ENTRIES and not is_system_or_home_dir(self.path):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:
             make_private(self.path / name)

@@ -24,7 +24,7 @@ from danube_raft.wire.entry import KINDS, Entry
 
 FORMAT = 1
 CHAIN_BYTES = 16
-ZERO_CHAIN = bytes(CHAIN_BYTES)
+ZERO_CHAIN_HASH = bytes(CHAIN_BYTES)
 """The chain of the first entry, which has no predecessor."""
 
 NEWER_FORMAT_REMEDY = "use the danube-raft version that wrote it, or a newer one"
@@ -37,9 +37,9 @@ def newer_format_error(subject: str, version: int, max_version: int) -> NewerFor
     )
 
 
-_HEADER = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
-_CRC = struct.Struct(">I")
-MIN_ENCODED_BYTES = _HEADER.size + _CRC.size
+_HEADER_STRUCT = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
+_CRC_STRUCT = struct.Struct(">I")
+MIN_ENCODED_BYTES = _HEADER_STRUCT.size + _CRC_STRUCT.size
 """Size of an entry without payload: the overhead of the format."""
 
 
@@ -56,8 +56,8 @@ def encode(entry: Entry, previous_chain: bytes) -> bytes:
     """Pack `entry` for the disk; `previous_chain` is the chain of its predecessor."""
     assert len(previous_chain) == CHAIN_BYTES
     index, term, kind, stamp_ms, wall_ms, origin, payload = entry
-    header = _HEADER.pack(FORMAT, term, kind, stamp_ms, wall_ms, *origin, previous_chain)
-    return b"".join((header, payload, _CRC.pack(crc32(payload, crc32(header, index & 0xFFFFFFFF)))))
+    header = _HEADER_STRUCT.pack(FORMAT, term, kind, stamp_ms, wall_ms, *origin, previous_chain)
+    return b"".join((header, payload, _CRC_STRUCT.pack(crc32(payload, crc32(header, index & 0xFFFFFFFF)))))
 
 
 def chain_hash(encoded: bytes) -> bytes:
@@ -70,7 +70,7 @@ def fingerprint(encoded: bytes) -> bytes:
 
     Two entries with equal headers differ in this value unless their CRCs collide.
     """
-    return encoded[: _HEADER.size] + encoded[-_CRC.size :]
+    return encoded[: _HEADER_STRUCT.size] + encoded[-_CRC_STRUCT.size :]
 
 
 def verify(index: int, data: bytes) -> EntryHeader:
@@ -85,10 +85,10 @@ def verify(index: int, data: bytes) -> EntryHeader:
         raise Corrupt(
             f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_ENCODED_BYTES}"
         )
-    body = memoryview(data)[: -_CRC.size]
-    if crc32(body, index & 0xFFFFFFFF) != _CRC.unpack_from(data, len(data) - _CRC.size)[0]:
+    body = memoryview(data)[: -_CRC_STRUCT.size]
+    if crc32(body, index & 0xFFFFFFFF) != _CRC_STRUCT.unpack_from(data, len(data) - _CRC_STRUCT.size)[0]:
         raise Corrupt(f"log entry {index} does not match its checksum")
-    _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEADER.unpack_from(data)
+    _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEADER_STRUCT.unpack_from(data)
     if kind not in KINDS:
         raise NewerFormat(
             f"log entry {index} has kind {kind}, which this version does not support; {NEWER_FORMAT_REMEDY}"
@@ -98,13 +98,13 @@ def verify(index: int, data: bytes) -> EntryHeader:
 
 def extract_payload(data: bytes) -> bytes:
     """Return the payload of a stored entry that `verify` has checked."""
-    return data[_HEADER.size : -_CRC.size]
+    return data[_HEADER_STRUCT.size : -_CRC_STRUCT.size]
 
 
 def decode(index: int, data: bytes) -> tuple[Entry, bytes]:
     """Unpack the bytes stored under `index` into (entry, previous chain). Raises NewerFormat or Corrupt."""
     term, kind, stamp_ms, previous_chain = verify(index, data)
-    _, _, _, _, wall_ms, node_id, boot_epoch, batch_seq, _ = _HEADER.unpack_from(data)
+    _, _, _, _, wall_ms, node_id, boot_epoch, batch_seq, _ = _HEADER_STRUCT.unpack_from(data)
     origin = (node_id, boot_epoch, batch_seq)
     return Entry(index, term, kind, stamp_ms, wall_ms, origin, extract_payload(data)), previous_chain
 

@@ -26,7 +26,12 @@ import psutil
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
 from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error
-from danube_raft.storage.ownership import describe_wrong_owner, find_blocking_path, is_system_or_home_dir, user_name
+from danube_raft.storage.ownership import (
+    describe_wrong_owner,
+    find_path_denying_access,
+    is_system_or_home_dir,
+    user_name,
+)
 
 MAX_JSON_FILE_BYTES = 16384
 """Maximum size of a small file. Large enough for a configuration in base64."""
@@ -35,7 +40,7 @@ PROCESS_START_TOLERANCE_S = 2.0
 """If a process's start time differs from the time in the lock file by more than this, the PID has been reused."""
 
 _OTHER_DIRECTORY_REMEDY = "choose a directory that this user can write to"
-_CONFIG_ERRNOS = frozenset(
+_MISCONFIGURATION_ERRNOS = frozenset(
     (
         errno.EACCES,
         errno.EPERM,
@@ -118,9 +123,12 @@ class LockedDir:
     def _in_use_error(self, holder: dict[str, Any]) -> DataDirInUse:
         pid = holder.get("pid", "unknown")
         holder_text = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
-        exit_note = "" if _is_holder_alive(holder) else ", which has exited while its child processes are still running"
+        holder_exited_text = (
+            "" if _is_holder_alive(holder) else ", which has exited while its child processes are still running"
+        )
         return DataDirInUse(
-            f"data directory {self.path} is in use by {holder_text}{exit_note}; stop it or choose another data_dir",
+            f"data directory {self.path} is in use by {holder_text}{holder_exited_text}; "
+            "stop it or choose another data_dir",
             holder,
         )
 
@@ -163,7 +171,7 @@ class LockedDir:
             has_data = os.path.lexists(self.path / "identity.json")
             # If a node has run here, the directory was writable, so an error has made the file system read-only.
             is_remounted_read_only = error.errno == errno.EROFS and has_data
-            if error.errno in _CONFIG_ERRNOS and not is_remounted_read_only:
+            if error.errno in _MISCONFIGURATION_ERRNOS and not is_remounted_read_only:
                 remedy = self._ownership_advice(error) or (OWNER_REMEDY if has_data else _OTHER_DIRECTORY_REMEDY)
                 raise ConfigInvalid(f"{message}; {remedy}") from None
             raise disk_error(error, f"{message}; {DISK_ERROR_REMEDY}") from None
@@ -171,16 +179,16 @@ class LockedDir:
     def _ownership_advice(self, error: OSError) -> str:
         """The wrong owner that has caused `error`, and the remedy; empty if the error has another cause."""
         path = Path(error.filename) if isinstance(error.filename, str | Path) else self.path
-        blocking_path = find_blocking_path(path) if error.errno in PERMISSION_ERRNOS else None
-        if blocking_path is None:
+        access_denying_path = find_path_denying_access(path) if error.errno in PERMISSION_ERRNOS else None
+        if access_denying_path is None:
             return ""
         cause, user, quoted_path = describe_wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
-        if blocking_path.is_relative_to(self.path) and not is_system_or_home_dir(self.path):
+        if access_denying_path.is_relative_to(self.path) and not is_system_or_home_dir(self.path):
             return (
                 f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted_path}` as root; otherwise run "
                 "this as the node's user"
             )
-        if blocking_path in self.path.parents and os.access(blocking_path, os.X_OK, effective_ids=True):
+        if access_denying_path in self.path.parents and os.access(access_denying_path, os.X_OK, effective_ids=True):
             return (
                 f"{cause}; create the directory as root with `install -d -o {user} -m 0700 {quoted_path}`, or "
                 f"{_OTHER_DIRECTORY_REMEDY}"

@@ -115,7 +115,7 @@ class LogStore:
         self._purged_position, self._last_position, self._hard_state = summary.purged, summary.last, summary.hard_state
         return summary, corruption
 
-    def repair(self, marked_hard_state: HardState) -> LogSummary:
+    def repair(self, durable_mark_hard_state: HardState) -> LogSummary:
         """Open the log, truncate it at the first corruption, and save its hard state or the mark's if that is newer.
 
         A completely unreadable log is set aside and replaced with an empty log. Durable on return. This is safe only if
@@ -127,7 +127,9 @@ class LogStore:
             self.database.set_aside()
             summary, corruption = self.open_intact_prefix()
         hard_state = (
-            marked_hard_state if is_hard_state_older(summary.hard_state, marked_hard_state) else summary.hard_state
+            durable_mark_hard_state
+            if is_hard_state_older(summary.hard_state, durable_mark_hard_state)
+            else summary.hard_state
         )
         if hard_state.term < summary.last.term:
             hard_state = HardState(summary.last.term)
@@ -150,11 +152,11 @@ class LogStore:
         with self._convert_errors("write the log"):
             batch = self.database.batch()
             last_position, hard_state = self._last_position, self._hard_state
-            batch_positions: dict[int, LogPosition] = {}
+            batch_position_by_index: dict[int, LogPosition] = {}
             for write in writes:
                 if write.truncate_from:
-                    last_position = self._truncate(batch, write.truncate_from, last_position, batch_positions)
-                last_position = self._append(batch, write.entries, last_position, batch_positions)
+                    last_position = self._truncate(batch, write.truncate_from, last_position, batch_position_by_index)
+                last_position = self._append(batch, write.entries, last_position, batch_position_by_index)
                 if write.hard_state is not None:
                     assert write.hard_state.term >= hard_state.term, "the term never decreases"
                     hard_state = write.hard_state
@@ -328,7 +330,11 @@ class LogStore:
         return chain_cache.decode(data, self.database.get_meta(chain_cache.key(index)))
 
     def _truncate(
-        self, batch: WriteBatch, first_index: int, last_position: LogPosition, batch_positions: dict[int, LogPosition]
+        self,
+        batch: WriteBatch,
+        first_index: int,
+        last_position: LogPosition,
+        batch_position_by_index: dict[int, LogPosition],
     ) -> LogPosition:
         """Delete the entries from `first_index` on, and return the position before them.
 
@@ -342,21 +348,21 @@ class LogStore:
             self._term_starts.pop()
         if first_index == last_position.index + 1:
             return last_position
-        return batch_positions.get(first_index - 1) or self._position_at(first_index - 1)
+        return batch_position_by_index.get(first_index - 1) or self._position_at(first_index - 1)
 
     def _append(
         self,
         batch: WriteBatch,
         entries: Sequence[Entry],
         last_position: LogPosition,
-        batch_positions: dict[int, LogPosition],
+        batch_position_by_index: dict[int, LogPosition],
     ) -> LogPosition:
         for entry in entries:
             assert entry.index == last_position.index + 1, "the log has no gaps"
             assert entry.term >= last_position.term, "terms never decrease"
             data = entry_format.encode(entry, last_position.chain)
             batch.put(_entry_key(entry.index), data, self.database.log_family)
-            last_position = batch_positions[entry.index] = LogPosition(
+            last_position = batch_position_by_index[entry.index] = LogPosition(
                 entry.index, entry.term, entry_format.chain_hash(data)
             )
             if entry.term != self._term_starts[-1].term:

@@ -40,12 +40,15 @@ MARK_UNREADABLE_MESSAGE = "both copies of the durable mark are corrupt, so data 
 
 def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> str:
     """Describe what the mark records but the log lacks. Returns an empty string if nothing was lost."""
-    position, last = mark.position, summary.last
-    is_empty = last == LogPosition() and summary.hard_state == HardState()
-    if is_empty and (position, mark.hard_state) != (last, summary.hard_state):
+    position, last_log_position = mark.position, summary.last
+    is_empty = last_log_position == LogPosition() and summary.hard_state == HardState()
+    if is_empty and (position, mark.hard_state) != (last_log_position, summary.hard_state):
         return f"the log is empty, but previously held entries up to {position.index} and term {mark.hard_state.term}"
-    if position.index > last.index:
-        return f"the log ends at entry {last.index}, but previously held entry {position.index} of term {position.term}"
+    if position.index > last_log_position.index:
+        return (
+            f"the log ends at entry {last_log_position.index}, but previously held "
+            f"entry {position.index} of term {position.term}"
+        )
     # If the log was purged beyond the mark, those entries were applied and are in a snapshot.
     if position.index >= summary.purged.index:
         stored_position = store.position_at(position.index)
@@ -56,10 +59,10 @@ def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> st
                 f"and chain {position.chain.hex()[:8]}…"
             )
     if is_hard_state_older(summary.hard_state, mark.hard_state):
-        (term, vote), (marked_term, marked_vote) = summary.hard_state, mark.hard_state
+        (term, vote), (durable_mark_term, durable_mark_vote) = summary.hard_state, mark.hard_state
         return (
-            f"the log has term {term} and vote {vote or 'none'}, but previously had term {marked_term} and vote "
-            f"{marked_vote or 'none'}"
+            f"the log has term {term} and vote {vote or 'none'}, but previously had term {durable_mark_term} and vote "
+            f"{durable_mark_vote or 'none'}"
         )
     return ""
 
@@ -91,7 +94,7 @@ class MarkKeeper:
         saved_mark = self._read_mark()
         if saved_mark.node_id in previous_node_ids:
             summary = self._log_store.repair(saved_mark.hard_state)
-            self._mark = self._mark._replace(commit_index=self._inherited_commit_index(saved_mark, summary))
+            self._mark = self._mark._replace(commit_index=self._commit_index_from_old_mark(saved_mark, summary))
             self.recreate_mark(summary)
             return summary
         summary = self._open_and_verify(saved_mark)
@@ -105,7 +108,7 @@ class MarkKeeper:
             self._save(self._mark)
         return summary
 
-    def _inherited_commit_index(self, old_mark: DurableMark, summary: LogSummary) -> int:
+    def _commit_index_from_old_mark(self, old_mark: DurableMark, summary: LogSummary) -> int:
         """Return how far the repaired log is known to be committed, according to the mark of a previous ID.
 
         A log without the marked entry may be an older state, with entries that a leader has since replaced.

@@ -45,7 +45,7 @@ def is_system_or_home_dir(directory: Path) -> bool:
     return False
 
 
-def find_blocking_path(path: Path) -> Path | None:
+def find_path_denying_access(path: Path) -> Path | None:
     """Return the file or directory of another user that denies this process access to `path`, or None."""
     path = path.absolute()
     # The last reachable component is the file itself, or the directory in which the file cannot be looked up or
@@ -62,12 +62,12 @@ def find_blocking_path(path: Path) -> Path | None:
 
 def describe_wrong_owner(path: Path) -> str:
     """Describe the owner that blocks access to `path`, and the user of this process. Empty if no owner does."""
-    blocking_path = find_blocking_path(path)
-    if blocking_path is not None:
+    access_denying_path = find_path_denying_access(path)
+    if access_denying_path is not None:
         with suppress(OSError):
-            file_stat = blocking_path.stat()
+            file_stat = access_denying_path.stat()
             return (
-                f"{blocking_path} is owned by user {user_name(file_stat.st_uid)} (mode "
+                f"{access_denying_path} is owned by user {user_name(file_stat.st_uid)} (mode "
                 f"{stat.S_IMODE(file_stat.st_mode):04o}), but this process runs as user {user_name(os.geteuid())}"
             )
     return ""

@@ -21,13 +21,13 @@ from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage import durable_mark, set_aside
-from danube_raft.storage.data_dir import RECOVERED_DIR, RECOVERED_TEMP_DIR, DataDir
+from danube_raft.storage.data_dir import RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR, DataDir
 from danube_raft.storage.files import exists, file_type, is_directory, sync_directory
 from danube_raft.storage.ownership import inherit_owner
 
-_IGNORED_NAMES = frozenset(("lock", "lost+found", RECOVERED_TEMP_DIR))
+_IGNORED_NAMES = frozenset(("lock", "lost+found", RECOVERY_TEMP_DIR))
 """Names that may exist in a directory that counts as empty."""
-_NO_SYMLINK_NAMES = ("lock", RECOVERED_DIR, RECOVERED_TEMP_DIR, set_aside.TEMP_DIR_NAME)
+_NAMES_FORBIDDEN_AS_SYMLINKS = ("lock", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR, set_aside.TEMP_DIR_NAME)
 """`recover` overwrites or moves their content, so a link would make it destroy files outside the data directory."""
 
 
@@ -51,7 +51,7 @@ class RecoveredDir(DataDir):
             with self._convert_errors("set the owner of its lock"):
                 inherit_owner(self.path / "lock")
             self._write_lock_holder(0)
-            has_committed_recovery = is_directory(self.path / RECOVERED_DIR)
+            has_committed_recovery = is_directory(self.path / RECOVERY_STAGING_DIR)
             if has_committed_recovery:
                 self._install_files()
             self._discard_staging_dir()
@@ -65,14 +65,14 @@ class RecoveredDir(DataDir):
 
         If the block raises an error, nothing changes.
         """
-        staging_dir = self.path / RECOVERED_TEMP_DIR
+        staging_dir = self.path / RECOVERY_TEMP_DIR
         try:
             yield staging_dir
             with self._convert_errors("replace its files"):
                 (staging_dir / "lock").unlink(missing_ok=True)
                 inherit_owner(staging_dir)
                 sync_directory(staging_dir)
-                _rename_durably(staging_dir, self.path / RECOVERED_DIR)
+                _rename_durably(staging_dir, self.path / RECOVERY_STAGING_DIR)
         finally:
             # On success the directory has been renamed, and there is nothing to discard.
             self._discard_staging_dir()
@@ -80,25 +80,26 @@ class RecoveredDir(DataDir):
 
     def _check_dir_contents(self, expect_empty: bool) -> None:
         names = {file.name for file in self.path.iterdir()} - _IGNORED_NAMES if exists(self.path) else set()
-        if RECOVERED_DIR in names:
+        if RECOVERY_STAGING_DIR in names:
             return
         if expect_empty and names:
-            example_names = ", ".join(sorted(names)[:3])
+            first_file_names_text = ", ".join(sorted(names)[:3])
             raise ConfigInvalid(
-                f"data directory {self.path} is not empty (it contains {example_names}): restore the snapshot into a "
+                f"data directory {self.path} is not empty (it contains {first_file_names_text}): "
+                "restore the snapshot into a "
                 "new or empty directory"
             )
         if not expect_empty and not names & {"identity.json", durable_mark.FILE_NAME}:
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
 
     def _reject_symlinks(self) -> None:
-        for path in (self.path / name for name in _NO_SYMLINK_NAMES):
+        for path in (self.path / name for name in _NAMES_FORBIDDEN_AS_SYMLINKS):
             if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
                 raise ConfigInvalid(f"cannot recover into {self.path}: {path} is a symbolic link; remove the link")
 
     def _install_files(self) -> None:
         """Set the old files aside and move the new files into place. Safe to rerun after a crash at any point."""
-        staging_dir = self.path / RECOVERED_DIR
+        staging_dir = self.path / RECOVERY_STAGING_DIR
         with self._convert_errors("replace its files"):
             names = sorted(file.name for file in staging_dir.iterdir())
             old_names = [name for name in names if exists(self.path / name)]
@@ -113,8 +114,8 @@ class RecoveredDir(DataDir):
 
     def _discard_staging_dir(self) -> None:
         with self._convert_errors("delete the files left by an interrupted `recover`"):
-            if exists(self.path / RECOVERED_TEMP_DIR):
-                shutil.rmtree(self.path / RECOVERED_TEMP_DIR)
+            if exists(self.path / RECOVERY_TEMP_DIR):
+                shutil.rmtree(self.path / RECOVERY_TEMP_DIR)
 
 
 def _rename_durably(old: Path, new: Path) -> None:

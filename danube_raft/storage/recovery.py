@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
 from danube_raft.storage import entry_format
-from danube_raft.storage.entry_format import ZERO_CHAIN, EntryHeader
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH, EntryHeader
 from danube_raft.wire.entry import KIND_CONFIGURATION, HardState
 from danube_raft.wire.term_starts import TermStart
 
@@ -21,7 +21,7 @@ class LogPosition(NamedTuple):
 
     index: int = 0  # type: ignore[assignment]  # a field, not tuple.index
     term: int = 0
-    chain: bytes = ZERO_CHAIN
+    chain: bytes = ZERO_CHAIN_HASH
 
 
 class LogBase(NamedTuple):

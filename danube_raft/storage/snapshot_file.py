@@ -28,7 +28,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
-from danube_raft.storage.entry_format import CHAIN_BYTES, ZERO_CHAIN, newer_format_error
+from danube_raft.storage.entry_format import CHAIN_BYTES, ZERO_CHAIN_HASH, newer_format_error
 from danube_raft.storage.files import DISK, FileSystem, ReadableFile, WritableFile, convert_os_errors
 
 MAGIC = b"\x89DRSNAP\n"
@@ -41,14 +41,14 @@ MAX_FRAME_BYTES = 1 << 20
 FSYNC_INTERVAL_BYTES = 8 << 20
 """The file is fsynced after each interval of this size, so that no single fsync delays the log for long."""
 
-_HEADER = struct.Struct(f">8sBQQQ{CHAIN_BYTES}s")
-_CRC = struct.Struct(">I")
-_FRAME_HEADER = struct.Struct(">II")
-_FRAME_CRC_PREFIX = struct.Struct(">QI")
-_FOOTER = struct.Struct(">QQ")
+_HEADER_STRUCT = struct.Struct(f">8sBQQQ{CHAIN_BYTES}s")
+_CRC_STRUCT = struct.Struct(">I")
+_FRAME_HEADER_STRUCT = struct.Struct(">II")
+_FRAME_NUMBER_AND_LENGTH_STRUCT = struct.Struct(">QI")
+_FOOTER_STRUCT = struct.Struct(">QQ")
 SHA_BYTES = 32
-HEADER_BYTES = _HEADER.size + _CRC.size
-FOOTER_BYTES = _FRAME_HEADER.size + _FOOTER.size + SHA_BYTES
+HEADER_BYTES = _HEADER_STRUCT.size + _CRC_STRUCT.size
+FOOTER_BYTES = _FRAME_HEADER_STRUCT.size + _FOOTER_STRUCT.size + SHA_BYTES
 MIN_FILE_BYTES = HEADER_BYTES + FOOTER_BYTES
 
 
@@ -61,7 +61,7 @@ class SnapshotMeta(NamedTuple):
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     term: int
     cluster_id: int
-    chain: bytes = ZERO_CHAIN
+    chain: bytes = ZERO_CHAIN_HASH
     size: int = 0
     sha256: bytes = b""
 
@@ -72,7 +72,7 @@ class SnapshotMeta(NamedTuple):
 
 def _frame_crc(payload: bytes | memoryview, frame_number: int, length: int, crc_seed: int) -> int:
     """CRC of a frame, or of the footer's numbers (length 0)."""
-    return crc32(payload, crc32(_FRAME_CRC_PREFIX.pack(frame_number, length), crc_seed))
+    return crc32(payload, crc32(_FRAME_NUMBER_AND_LENGTH_STRUCT.pack(frame_number, length), crc_seed))
 
 
 class TempSnapshotFile:
@@ -146,8 +146,8 @@ class SnapshotWriter(TempSnapshotFile):
         """Create the unfinished file in `directory`, which exists. Raises DiskFailed."""
         assert len(meta.chain) == CHAIN_BYTES
         self.meta = meta
-        header = _HEADER.pack(MAGIC, FORMAT, meta.index, meta.term, meta.cluster_id, meta.chain)
-        header += _CRC.pack(crc32(header))
+        header = _HEADER_STRUCT.pack(MAGIC, FORMAT, meta.index, meta.term, meta.cluster_id, meta.chain)
+        header += _CRC_STRUCT.pack(crc32(header))
         self._crc_seed = crc32(header)
         self._hasher = hashlib.sha256()
         self._buffer = bytearray()
@@ -175,9 +175,10 @@ class SnapshotWriter(TempSnapshotFile):
             if self._buffer:
                 self._add_frame(bytes(self._buffer))
             size = self._size + FOOTER_BYTES
-            footer_fields = _FOOTER.pack(size, self._frame_count)
+            footer_fields = _FOOTER_STRUCT.pack(size, self._frame_count)
             self._append_hashed(
-                _FRAME_HEADER.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._crc_seed)) + footer_fields
+                _FRAME_HEADER_STRUCT.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._crc_seed))
+                + footer_fields
             )
             sha256 = self._hasher.digest()
             self._append(sha256)
@@ -186,7 +187,9 @@ class SnapshotWriter(TempSnapshotFile):
 
     def _add_frame(self, payload: bytes) -> None:
         length = len(payload)
-        self._append_hashed(_FRAME_HEADER.pack(length, _frame_crc(payload, self._frame_count, length, self._crc_seed)))
+        self._append_hashed(
+            _FRAME_HEADER_STRUCT.pack(length, _frame_crc(payload, self._frame_count, length, self._crc_seed))
+        )
         self._frame_count += 1
         self._append_hashed(payload)
 
@@ -231,10 +234,10 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
         hasher = hashlib.sha256(header)
         offset, frame_number = HEADER_BYTES, 0
         while True:
-            frame_header = file.read(_FRAME_HEADER.size)
-            if len(frame_header) < _FRAME_HEADER.size:
+            frame_header = file.read(_FRAME_HEADER_STRUCT.size)
+            if len(frame_header) < _FRAME_HEADER_STRUCT.size:
                 raise _corrupt_error(path, f"is truncated at byte {offset + len(frame_header)}")
-            length, crc = _FRAME_HEADER.unpack(frame_header)
+            length, crc = _FRAME_HEADER_STRUCT.unpack(frame_header)
             if length == 0:
                 break
             payload = file.read(length) if length <= MAX_FRAME_BYTES else b""
@@ -290,11 +293,11 @@ class ChunkReader:
 def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
         raise _corrupt_error(path, f"is truncated: it has {len(header)} bytes")
-    if _CRC.unpack_from(header, _HEADER.size)[0] != crc32(header[: _HEADER.size]):
+    if _CRC_STRUCT.unpack_from(header, _HEADER_STRUCT.size)[0] != crc32(header[: _HEADER_STRUCT.size]):
         if header.startswith(MAGIC) and header[len(MAGIC)] > FORMAT:
             raise newer_format_error(f"snapshot {path}", header[len(MAGIC)], FORMAT)
         raise _corrupt_error(path, "has a header that does not match its checksum")
-    magic, version, index, term, header_cluster_id, chain = _HEADER.unpack_from(header)
+    magic, version, index, term, header_cluster_id, chain = _HEADER_STRUCT.unpack_from(header)
     if magic != MAGIC or version < 1:
         raise _corrupt_error(path, "is not a snapshot file: its header is invalid")
     if version > FORMAT:
@@ -308,14 +311,15 @@ def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> 
 
 def _check_footer(path: ReadableFile, footer: bytes, size: int, frame_count: int | None, crc_seed: int) -> bytes:
     """Check the footer of a file of `size` bytes and return the SHA-256 in it. `frame_count` None: not counted."""
-    end_marker, crc = _FRAME_HEADER.unpack_from(footer)
-    footer_fields = footer[_FRAME_HEADER.size : -SHA_BYTES]
-    footer_size, footer_frames = _FOOTER.unpack(footer_fields)
-    if end_marker != 0 or crc != _frame_crc(footer_fields, footer_frames, 0, crc_seed):
+    end_marker, crc = _FRAME_HEADER_STRUCT.unpack_from(footer)
+    footer_fields = footer[_FRAME_HEADER_STRUCT.size : -SHA_BYTES]
+    expected_file_bytes, expected_frame_count = _FOOTER_STRUCT.unpack(footer_fields)
+    if end_marker != 0 or crc != _frame_crc(footer_fields, expected_frame_count, 0, crc_seed):
         raise _corrupt_error(path, "is truncated or has a corrupt footer")
-    if footer_size != size or frame_count not in (None, footer_frames):
+    if expected_file_bytes != size or frame_count not in (None, expected_frame_count):
         raise _corrupt_error(
-            path, f"has {size} bytes and {frame_count} frames, expected {footer_size} and {footer_frames}"
+            path,
+            f"has {size} bytes and {frame_count} frames, expected {expected_file_bytes} and {expected_frame_count}",
         )
     return footer[-SHA_BYTES:]
 

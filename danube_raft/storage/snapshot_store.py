@@ -210,7 +210,7 @@ class IncomingSnapshot(TempSnapshotFile):
     """
 
     def __init__(self, directory: Path, meta: SnapshotMeta, file_system: FileSystem = DISK) -> None:
-        _validate_announced_meta(meta)
+        _validate_incoming_metadata(meta)
         self.meta = meta
         temp_path = directory / f"{meta.name}.{meta.sha256.hex()}{TEMP_SUFFIX}"
         super().__init__(directory / meta.name, temp_path, file_system, meta.size)
@@ -258,7 +258,7 @@ class IncomingSnapshot(TempSnapshotFile):
         return self.meta
 
 
-def _validate_announced_meta(meta: SnapshotMeta) -> None:
+def _validate_incoming_metadata(meta: SnapshotMeta) -> None:
     """Validate a peer's announcement before any data is received. Raises Corrupt if it is invalid."""
     integer_fields = (meta.index, meta.term, meta.size)
     if not all(0 < number < 1 << 63 for number in integer_fields) or meta.size < MIN_FILE_BYTES:

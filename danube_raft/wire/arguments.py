@@ -33,14 +33,14 @@ Validator: TypeAlias = Callable[[str, Any], Any]
 COUNTERS_PREFIX = "/counters/"
 """The counter NAME is the key `/counters/NAME`, which only `allocate_id` writes."""
 USERS_PREFIX = "/danube-raft/users/"
-COUNTER_MARKS_PREFIX = "/danube-raft/counters/"
-RESERVED_PREFIXES = (USERS_PREFIX, COUNTER_MARKS_PREFIX)
+COUNTER_MARKER_KEYS_PREFIX = "/danube-raft/counters/"
+RESERVED_PREFIXES = (USERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX)
 """Prefixes reserved for the store's own records. The rest of /danube-raft/ is available to clients;
 Danube's brokers use it for leader election.
 """
 HOLD_FEATURE_LEVEL_KEY = "/danube-raft/hold-feature-level"
 """While this key exists, the feature level does not rise, so an operator can still roll back."""
-USER_COPIES_PREFIX = "/users/"
+LEGACY_USERS_PREFIX = "/users/"
 """Holds the user records at feature level 1, and copies of them at higher levels (see `kv/reserved.py`)."""
 MAX_TEXT_CHARS = 300
 """Longer than the longest valid address."""
@@ -131,10 +131,10 @@ def check_prefixes(arg_name: str, value: Any) -> Any:
         return check_prefix(arg_name, value)
     if len(value) > MAX_WATCH_PREFIXES:
         raise InvalidArgument(f"{arg_name} must list up to {MAX_WATCH_PREFIXES} prefixes")
-    return apply_replacements(value, [check_prefix(arg_name, item) for item in value])
+    return replace_with_canonical_items(value, [check_prefix(arg_name, item) for item in value])
 
 
-def apply_replacements(items: WireArray, replacements: list[Any]) -> WireArray | None:
+def replace_with_canonical_items(items: WireArray, replacements: list[Any]) -> WireArray | None:
     """Return `items` with each replacement in `replacements` that is not None applied, or None if there are none."""
     if replacements.count(None) == len(replacements):
         return None
@@ -268,7 +268,7 @@ def check_token_secret(arg_name: str, value: Any) -> None:
         raise InvalidArgument(f"{arg_name} must be {TOKEN_SECRET_BYTES} random bytes")
 
 
-def check_permission_bound(arg_name: str, value: Any) -> None:
+def check_permission_range_key(arg_name: str, value: Any) -> None:
     """The key or the range end of a permission. It stays bytes, exactly as it was granted."""
     check_bytes(arg_name, value)
     _check_key_bytes(arg_name, value, MAX_RANGE_BOUND_BYTES)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-LAST_CONTINUATION_BITS = 0x3F
+UTF8_CONTINUATION_BITS_MASK = 0x3F
 """The low bits of a character whose UTF-8 ends with the highest continuation byte."""
 
 
@@ -45,7 +45,7 @@ def to_key(data: bytes) -> AnyKey:
         return ByteKey(data)
 
 
-def unpacked_key(value: Any) -> AnyKey:
+def key_from_msgpack_value(value: Any) -> AnyKey:
     """Convert an unpacked MessagePack value to a key. Raises TypeError unless it is a string or bytes."""
     if type(value) is str:
         return value
@@ -85,11 +85,15 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
             return None
         last_code_point = ord(prefix[-1])
         if last_code_point < 0x7F or (
-            last_code_point > 0x7F and last_code_point & LAST_CONTINUATION_BITS != LAST_CONTINUATION_BITS
+            last_code_point > 0x7F and last_code_point & UTF8_CONTINUATION_BITS_MASK != UTF8_CONTINUATION_BITS_MASK
         ):
             return prefix[:-1] + chr(last_code_point + 1)
-    stripped = key_bytes(prefix).rstrip(b"\xff")
-    return to_key(stripped[:-1] + bytes((stripped[-1] + 1,))) if stripped else None
+    prefix_without_trailing_ff = key_bytes(prefix).rstrip(b"\xff")
+    return (
+        to_key(prefix_without_trailing_ff[:-1] + bytes((prefix_without_trailing_ff[-1] + 1,)))
+        if prefix_without_trailing_ff
+        else None
+    )
 
 
 def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:

@@ -18,8 +18,9 @@ status is an error code (see `danube_raft.errors`), in which case the result is 
 `operations.py` lists the operations, and `records.py` defines records and events. The node that receives a request and
 the replicas that apply it validate its arguments identically.
 
-Requests and replies are plain tuples. Index their headers with the constants of this module, as in `reply[R_REVISION]`.
-`parse_operation` names the arguments of a request, and `Operation.read_result` the result of a reply.
+Requests and replies are plain tuples. Index their headers with the constants of this module, as in
+`reply[REPLY_REVISION]`. `parse_operation` names the arguments of a request, and `Operation.read_result` the result of a
+reply.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument, ProtocolVersion
 from danube_raft.wire import arguments, codec
-from danube_raft.wire.codec import WireArray, new_tuple, read_as
+from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.operations import OPERATIONS
@@ -66,17 +67,17 @@ MIN_REVISION_NUMBER: Final = 1
 """The indexes within `request[MIN_REVISION]`."""
 
 WireReply: TypeAlias = tuple[int, int, int, int, int, int, int, *tuple[object, ...]]
-"""A reply. `reply[R_RESULT:]` is its result, which is an `ErrorResult` unless the status is STATUS_OK."""
+"""A reply. `reply[REPLY_RESULT:]` is its result, which is an `ErrorResult` unless the status is STATUS_OK."""
 
-R_REQUEST_ID: Final = 1
-R_STATUS: Final = 2
-R_CLUSTER_ID: Final = 3
-R_NODE_ID: Final = 4
-R_TERM: Final = 5
-R_REVISION: Final = 6
-R_RESULT: Final = 7
+REPLY_REQUEST_ID: Final = 1
+REPLY_STATUS: Final = 2
+REPLY_CLUSTER_ID: Final = 3
+REPLY_NODE_ID: Final = 4
+REPLY_TERM: Final = 5
+REPLY_REVISION: Final = 6
+REPLY_RESULT: Final = 7
 
-_REPLY_TYPES = (int,) * R_RESULT
+_REPLY_TYPES = (int,) * REPLY_RESULT
 
 STATUS_OK = 0
 UNCONFIRMED_FEATURE_LEVEL = "unconfirmed level"
@@ -121,12 +122,12 @@ class ProgressFrame(NamedTuple):
 
 def read_error(reply: WireReply) -> ErrorResult:
     """Give names to the result fields of a reply whose status is an error code."""
-    return read_as(ErrorResult, reply[R_RESULT:])
+    return as_named_tuple(ErrorResult, reply[REPLY_RESULT:])
 
 
 def read_watch_frame(values: WireArray) -> EventsFrame | ProgressFrame:
     """Give names to the result fields of a successful reply on a watch's stream."""
-    return read_as(EventsFrame, values) if values[0] == FRAME_EVENTS else read_as(ProgressFrame, values)
+    return as_named_tuple(EventsFrame, values) if values[0] == FRAME_EVENTS else as_named_tuple(ProgressFrame, values)
 
 
 def check(request: Any) -> Request:
@@ -197,7 +198,9 @@ def _check_header(request: WireArray) -> None:
             )
 
 
-def check_call(op: str, args: WireArray, timeout_ms: int | None = None, consistency: str | None = None) -> None:
+def validate_before_sending(
+    op: str, args: WireArray, timeout_ms: int | None = None, consistency: str | None = None
+) -> None:
     """Validate a request as a node would, so that an invalid request costs no round trip."""
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
@@ -219,7 +222,7 @@ def operation_kind(op: Any) -> str | None:
     return None if declaration is None else declaration.kind
 
 
-def needs_serial(op: str) -> bool:
+def needs_deduplication_serial(op: str) -> bool:
     """Whether a client sends this operation with a serial, so that it is applied exactly once."""
     declaration = OPERATIONS.get(op)
     return declaration is not None and declaration.kind == WRITE and not declaration.is_repeatable
@@ -260,7 +263,7 @@ def pack_operation(operation: Operation[Any], request_id: int, timeout_ms: int |
 def unpack_replies(body: bytes) -> Iterator[WireReply]:
     """Yield the replies in a body. Raises `codec.Malformed` for anything else."""
     for reply in codec.unpack_stream(body):
-        if type(reply) is not tuple or tuple(map(type, reply[:R_RESULT])) != _REPLY_TYPES or reply[0] != VERSION:
+        if type(reply) is not tuple or tuple(map(type, reply[:REPLY_RESULT])) != _REPLY_TYPES or reply[0] != VERSION:
             raise codec.Malformed(
                 "a reply must be [version, request id, status, cluster id, node id, term, revision, result…]"
             )

@@ -17,7 +17,10 @@ from typing import Any, TypeAlias, TypeVar
 import msgpack
 
 WireArray: TypeAlias = tuple[Any, ...]
-"""A MessagePack array whose items have no names yet, or no longer. Code passes it on, or names them with `read_as`."""
+"""A MessagePack array whose items have no names yet, or no longer.
+
+Code passes it on, or names them with `as_named_tuple`.
+"""
 NamedTupleT = TypeVar("NamedTupleT", bound=WireArray)
 new_tuple = tuple.__new__
 """Builds a tuple subclass from its items, in half the time of a NamedTuple's constructor."""
@@ -153,16 +156,16 @@ class StreamDecoder:
         return Malformed(f"invalid MessagePack after byte {self._consumed_bytes}: {type(error).__name__}")
 
 
-def read_as(named_type: type[NamedTupleT], values: WireArray) -> NamedTupleT:
+def as_named_tuple(named_tuple_type: type[NamedTupleT], values: WireArray) -> NamedTupleT:
     """Convert an array from a trusted node to a NamedTuple, without validation.
 
     Items that a newer node has appended are dropped. Fields with defaults may be missing.
     """
-    tuple_class: Any = named_type
+    tuple_class: Any = named_tuple_type
     field_count = len(tuple_class._fields)
     if len(values) < field_count and tuple_class._field_defaults:
-        return named_type(*values)
-    return new_tuple(named_type, values[:field_count])
+        return named_tuple_type(*values)
+    return new_tuple(named_tuple_type, values[:field_count])
 
 
 def expect(condition: bool, message: str) -> None:

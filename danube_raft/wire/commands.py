@@ -11,7 +11,7 @@ position where they apply the command. Because the access key is part of the ses
 serials of another access key. A session outlives the removal of its access key and any change of its permissions, so a
 write is still applied exactly once.
 
-The node that receives a request validates it (`client.check`) and converts it to a command. Replicas decode a whole
+The node that receives a request validates it (`client.validator`) and converts it to a command. Replicas decode a whole
 batch at once and validate the arguments again, because an exception during apply would stop every node, and would recur
 at every restart. No node produces an invalid command. If one reaches the log anyway, it yields the same error on every
 replica and changes nothing.
@@ -54,7 +54,7 @@ Such a client is unrestricted unless authentication is enabled.
 _WRITE_DECLARATIONS = {
     name: declaration for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)
 }
-_WRITES_WITH_ADDED_ARGUMENTS = {
+_WRITES_WITH_OMITTABLE_ARGUMENTS = {
     name: declaration for name, declaration in _WRITE_DECLARATIONS.items() if declaration.added_arguments
 }
 
@@ -68,7 +68,7 @@ def to_authenticated_command(request: client.Request, public_key: str) -> Comman
 def to_command(request: client.Request) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     name, arguments = request[client.OP], request[client.ARGS :]
-    if name in _WRITES_WITH_ADDED_ARGUMENTS:
+    if name in _WRITES_WITH_OMITTABLE_ARGUMENTS:
         arguments = _WRITE_DECLARATIONS[name].omit_defaults(arguments)
     client_id, serial, low_water = request[client.CLIENT_ID], request[client.SERIAL], request[client.LOW_WATER]
     if client_id is None or serial is None:
@@ -112,8 +112,8 @@ def _validate_command(command: Any) -> Command | None:
     declaration = _WRITE_DECLARATIONS.get(name) if type(name) is str else None
     if declaration is None:
         return None
-    omitted_count = ARGUMENTS + declaration.max_arguments - len(command)
-    if omitted_count and not 0 < omitted_count <= declaration.added_arguments:
+    omitted_argument_count = ARGUMENTS + declaration.max_arguments - len(command)
+    if omitted_argument_count and not 0 < omitted_argument_count <= declaration.added_arguments:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
         if not (_is_authenticated_session(session) and type(serial) is type(low_water) is int):
@@ -122,13 +122,13 @@ def _validate_command(command: Any) -> Command | None:
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
         return None
     validated_command: WireArray = command
-    checks = declaration.checks[:-omitted_count] if omitted_count else declaration.checks
+    checks = declaration.checks[:-omitted_argument_count] if omitted_argument_count else declaration.checks
     position = ARGUMENTS
     try:
-        for argument, check, default in checks:
+        for argument_name, validator, default in checks:
             value = command[position]
             if value is not default:
-                canonical_value = check(argument, value)
+                canonical_value = validator(argument_name, value)
                 if canonical_value is not None:
                     validated_command = (
                         *validated_command[:position],

@@ -33,7 +33,7 @@ CLIENT_PORT_LABEL = "danube-raft client port"
 """Derivation label of the key that authenticates every client port as part of the cluster."""
 PEER_PORT_LABEL = "danube-raft peer port"
 """Derivation label of the corresponding key for Raft ports. Keys are derived from the labels: never reword them."""
-JOINING_LABEL = "danube-raft joining"
+JOINING_NODE_KEY_LABEL = "danube-raft joining"
 """Derivation label of the key that a node uses until it is a member."""
 
 
@@ -56,7 +56,7 @@ class UserKey(NamedTuple):
 Key = TypeVar("Key", ClusterKey, UserKey)
 
 _KEY_LINE_PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
-_WRONG_KIND_HINTS: dict[type, str] = {
+_WRONG_KEY_TYPE_HINTS: dict[type, str] = {
     ClusterKey: "a node needs the cluster key, see `danube-raft key new`",
     UserKey: "a client needs an access key, see `danube-raft user key add`",
 }
@@ -72,10 +72,10 @@ def public_key(secret: bytes) -> str:
     return zmq.curve_public(z85.encode(secret)).decode()
 
 
-def to_line(key: ClusterKey | UserKey) -> str:
+def encode_key_line(key: ClusterKey | UserKey) -> str:
     """Encode a key as a line of a key file."""
-    data = bytes((VERSION,)) + key[0] + key[1]
-    return _KEY_LINE_PREFIXES[type(key)] + base64.urlsafe_b64encode(data + crc32(data).to_bytes(4)).decode()
+    key_bytes = bytes((VERSION,)) + key[0] + key[1]
+    return _KEY_LINE_PREFIXES[type(key)] + base64.urlsafe_b64encode(key_bytes + crc32(key_bytes).to_bytes(4)).decode()
 
 
 def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
@@ -104,13 +104,13 @@ def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
 def _parse_line(line: str, kind: type[Key], source: str) -> Key:
     prefix = _KEY_LINE_PREFIXES[kind]
     if not line.startswith(prefix):
-        actual_kind = next(
+        actual_key_type = next(
             (key_type for key_type, type_prefix in _KEY_LINE_PREFIXES.items() if line.startswith(type_prefix)), None
         )
-        if actual_kind is None:
+        if actual_key_type is None:
             raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
-        kind_description = "a cluster key" if actual_kind is ClusterKey else "an access key"
-        raise ConfigInvalid(f"{source} is {kind_description}; {_WRONG_KIND_HINTS[kind]}")
+        key_type_description = "a cluster key" if actual_key_type is ClusterKey else "an access key"
+        raise ConfigInvalid(f"{source} is {key_type_description}; {_WRONG_KEY_TYPE_HINTS[kind]}")
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
@@ -133,7 +133,7 @@ class NodeKeys(NamedTuple):
     @property
     def joining_keys(self) -> frozenset[str]:
         """The public keys that nodes use until they are members, in Z85."""
-        return frozenset(public_key(derive_secret(key.secret, JOINING_LABEL)) for key in self.cluster)
+        return frozenset(public_key(derive_secret(key.secret, JOINING_NODE_KEY_LABEL)) for key in self.cluster)
 
     @property
     def admin_keys(self) -> frozenset[str]:

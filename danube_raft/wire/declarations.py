@@ -37,7 +37,7 @@ from typing import (
 
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey
-from danube_raft.wire.codec import WireArray, new_tuple, read_as
+from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.permissions import RequiredPermissions
 
 WRITE = "write"
@@ -126,15 +126,15 @@ class Declaration:
         Values other than text are compared by identity, so that a 0 instead of False is kept and fails validation. The
         default of an added argument should therefore be None, a bool or 0, which keep their identity when decoded.
         """
-        count, defaults = len(values), self.defaults
+        kept_argument_count, defaults = len(values), self.defaults
         if min_count is None:
             min_count = self.max_arguments - self.added_arguments
-        while count > min_count:
-            value, default = values[count - 1], defaults[count - 1]
+        while kept_argument_count > min_count:
+            value, default = values[kept_argument_count - 1], defaults[kept_argument_count - 1]
             if value is not default and (type(value) is not str or value != default):
                 break
-            count -= 1
-        return values[:count]
+            kept_argument_count -= 1
+        return values[:kept_argument_count]
 
 
 _ITEM_NAMES = [f"item_{index}" for index in range(16)]
@@ -145,9 +145,9 @@ _ITEM_ACCESSORS = [getattr(_AccessorTemplate, name) for name in _ITEM_NAMES]
 
 def _compile_constructor_and_call(cls: Any, *args: Any, **kwargs: Any) -> Any:
     """The `__new__` of an operation until its first use. Compiling all constructors would slow down every import."""
-    names = [field.name for field in cls.declared_fields]
+    field_names = [field.name for field in cls.declared_fields]
     defaults = [field.default for field in cls.declared_fields if field.default is not REQUIRED]
-    cls.__new__ = namedtuple(cls.__name__, names, defaults=defaults).__new__  # noqa: PYI024
+    cls.__new__ = namedtuple(cls.__name__, field_names, defaults=defaults).__new__  # noqa: PYI024
     return cls.__new__(cls, *args, **kwargs)
 
 
@@ -196,8 +196,8 @@ class Operation(tuple[object, ...], Generic[ResultT]):
         return tuple(self)
 
     def __repr__(self) -> str:
-        items = [f"{field.name}={value!r}" for field, value in zip(self.declared_fields, self, strict=False)]
-        return f"{type(self).__name__}({', '.join(items)})"
+        formatted_fields = [f"{field.name}={value!r}" for field, value in zip(self.declared_fields, self, strict=False)]
+        return f"{type(self).__name__}({', '.join(formatted_fields)})"
 
     def required_permissions(self) -> RequiredPermissions:
         """The permissions that the sender needs.
@@ -231,7 +231,7 @@ class Operation(tuple[object, ...], Generic[ResultT]):
     @classmethod
     def read_result(cls, values: WireArray) -> ResultT:
         """Give names to the result fields of a successful reply or step."""
-        result: ResultT = read_as(cls._result_type, values)
+        result: ResultT = as_named_tuple(cls._result_type, values)
         return result
 
     @classmethod

@@ -14,10 +14,10 @@ from danube_raft.wire.declarations import Declaration
 def check_operation(declaration: Declaration, feature_level: int) -> None:
     """Raise ProtocolVersion if the operation needs a higher level than `feature_level`."""
     if declaration.feature_level > feature_level:
-        raise level_error(f"the operation {declaration.name}", declaration.feature_level)
+        raise feature_level_error(f"the operation {declaration.name}", declaration.feature_level)
 
 
-def level_error(feature: str, needed_level: int) -> ProtocolVersion:
+def feature_level_error(feature: str, needed_level: int) -> ProtocolVersion:
     """Build the error for a feature that needs level 3 or higher."""
     return ProtocolVersion(
         f"{feature} needs feature level {needed_level}, which the cluster reaches after all nodes run this version; "

@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import Any
 
 from danube_raft.errors import ProtocolVersion
-from danube_raft.wire.arguments import COUNTERS_PREFIX, USER_COPIES_PREFIX
+from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix
 from danube_raft.wire.client import ARGS, OP, Request, parse_operation
 from danube_raft.wire.declarations import Operation
@@ -28,17 +28,17 @@ _MAX_STEP_ARGUMENTS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_id":
 
 def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.1.0 would not accept this write."""
-    if _has_level_2_value(request[ARGS:]):
+    if _needs_feature_level_2(request[ARGS:]):
         raise _level_2_required_error("a key that is not UTF-8, or a lease ID above 2^53,")
     op = parse_operation(request)
-    _check_written_key("a key", op)
+    _check_op_key_not_reserved("a key", op)
     if isinstance(op, LockOp):
         _check_not_reserved("a lock", op.name + "/")
     elif isinstance(op, TxnOp):
         if any(len(condition) > SHORT_CONDITION_LENGTH for condition in op.compare):
             raise _level_2_required_error("a condition with a relation or a range end")
-        _check_branch(op.then)
-        _check_branch(op.else_)
+        _check_txn_branch(op.then)
+        _check_txn_branch(op.else_)
     elif (isinstance(op, LeaseGrantOp) and op.id) or (isinstance(op, LeaseTimeToLiveOp) and op.keys):
         raise _level_2_required_error(f"this argument of {request[OP]}")
 
@@ -50,35 +50,35 @@ def _level_2_required_error(feature: str) -> ProtocolVersion:
     )
 
 
-def _has_level_2_value(value: Any) -> bool:
+def _needs_feature_level_2(value: Any) -> bool:
     if type(value) is tuple:
-        return any(map(_has_level_2_value, value))
+        return any(map(_needs_feature_level_2, value))
     return type(value) is ByteKey or (type(value) is int and value > MAX_INTEGER)
 
 
-def _check_written_key(subject: str, op: Operation[Any]) -> None:
+def _check_op_key_not_reserved(key_description: str, op: Operation[Any]) -> None:
     if isinstance(op, PutOp | PutWithTtlOp | DeleteOp | CompareAndSwapOp):
-        _check_not_reserved(subject, op.key)
+        _check_not_reserved(key_description, op.key)
     elif isinstance(op, DeletePrefixOp):
-        _check_not_reserved(subject, op.prefix)
+        _check_not_reserved(key_description, op.prefix)
 
 
-def _check_not_reserved(subject: str, key: AnyKey) -> None:
+def _check_not_reserved(key_description: str, key: AnyKey) -> None:
     if has_prefix(key, COUNTERS_PREFIX):
-        raise _level_2_required_error(f"{subject} below {COUNTERS_PREFIX}, which is reserved for counters,")
-    if has_prefix(key, USER_COPIES_PREFIX):
-        raise _level_2_required_error(f"{subject} below {USER_COPIES_PREFIX}, which is reserved for users,")
+        raise _level_2_required_error(f"{key_description} below {COUNTERS_PREFIX}, which is reserved for counters,")
+    if has_prefix(key, LEGACY_USERS_PREFIX):
+        raise _level_2_required_error(f"{key_description} below {LEGACY_USERS_PREFIX}, which is reserved for users,")
 
 
-def _check_branch(branch: Branch) -> None:
+def _check_txn_branch(branch: Branch) -> None:
     steps = list(map(parse_step, branch))
-    for (name, *values), step in zip(branch, steps, strict=True):
-        if len(values) > _MAX_STEP_ARGUMENTS.get(name, 0):
+    for (name, *step_arguments), step in zip(branch, steps, strict=True):
+        if len(step_arguments) > _MAX_STEP_ARGUMENTS.get(name, 0):
             raise _level_2_required_error(f"this form of the step {name}")
-        _check_written_key(f"a key of {name}", step)
+        _check_op_key_not_reserved(f"a key of {name}", step)
     keys = sorted([step.key for step in steps if isinstance(step, DeleteOp)])
-    prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
-    if len(set(keys)) < len(keys) or any(has_prefix(key, prefixes) for key in keys):
+    deleted_prefixes = tuple(sorted([step.prefix for step in steps if isinstance(step, DeletePrefixOp)]))
+    if len(set(keys)) < len(keys) or any(has_prefix(key, deleted_prefixes) for key in keys):
         raise _level_2_required_error("a transaction that deletes the same key twice")
-    if any(has_prefix(next_prefix, prefix) for prefix, next_prefix in pairwise(prefixes)):
+    if any(has_prefix(next_prefix, prefix) for prefix, next_prefix in pairwise(deleted_prefixes)):
         raise _level_2_required_error("a transaction that deletes two overlapping prefixes")

@@ -12,7 +12,7 @@ from danube_raft.errors import ProtocolVersion
 from danube_raft.wire.arguments import is_user_name
 from danube_raft.wire.byte_key import AnyKey, key_size
 from danube_raft.wire.client import ARGS, OP, Request, parse_operation
-from danube_raft.wire.feature_levels import level_error
+from danube_raft.wire.feature_levels import feature_level_error
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_KEY_BYTES, MAX_TXN_STEPS
 from danube_raft.wire.transactions import (
@@ -50,7 +50,7 @@ def check(request: Request) -> None:
 
 
 def _level_3_required_error(feature: str) -> ProtocolVersion:
-    return level_error(feature, 3)
+    return feature_level_error(feature, 3)
 
 
 def _has_large_lease_id(value: Any) -> bool:
@@ -59,22 +59,22 @@ def _has_large_lease_id(value: Any) -> bool:
     return type(value) is int and value >= FIRST_NEGATIVE_LEASE_ID
 
 
-def _check_txn(txn: TxnOp, depth: int) -> None:
-    if depth > MAX_TXN_DEPTH:
+def _check_txn(txn: TxnOp, nesting_depth: int) -> None:
+    if nesting_depth > MAX_TXN_DEPTH:
         raise _level_3_required_error(f"nesting transactions more than {MAX_TXN_DEPTH} deep")
     for condition in map(parse_condition, txn.compare):
-        _check_bounds(condition.key, condition.end)
+        _check_range_bound_sizes(condition.key, condition.end)
     for wire_step in txn.then + txn.else_:
         step = parse_step(wire_step)
         if isinstance(step, TxnOp):
-            _check_txn(step, depth + 1)
+            _check_txn(step, nesting_depth + 1)
         elif isinstance(step, DeleteRangeStep | RangeStep):
-            _check_bounds(step.start, step.end)
+            _check_range_bound_sizes(step.start, step.end)
             # Release 0.2.0 rejects `watchable` even if it is false.
             if len(wire_step) - 1 > _MAX_RANGE_STEP_ARGUMENTS:
                 raise _level_3_required_error("the argument watchable in a transaction")
 
 
-def _check_bounds(*bounds: AnyKey | None) -> None:
+def _check_range_bound_sizes(*bounds: AnyKey | None) -> None:
     if any(bound is not None and key_size(bound) > MAX_KEY_BYTES for bound in bounds):
         raise _level_3_required_error(f"a range bound of more than {MAX_KEY_BYTES} bytes")

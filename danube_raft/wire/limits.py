@@ -28,7 +28,7 @@ MAX_LEASES_PER_COMMAND = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
 MAX_TXN_STEPS = 128
 """Conditions of a transaction, and steps in each of its branches."""
-MAX_NESTED_STEPS = 10_000
+MAX_NESTED_TXN_STEPS = 10_000
 """Steps in a branch, including the conditions and steps of its nested transactions."""
 MAX_TXN_DEPTH = 40
 """The nesting depth of transactions."""

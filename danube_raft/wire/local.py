@@ -501,7 +501,7 @@ Message = (
 
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
-_KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
+_TYPE_CODE_BY_CLASS: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 
 
 _build_entry = partial(tuple.__new__, Entry)
@@ -512,7 +512,7 @@ def _build_entries(raw_entries: WireArray) -> tuple[Entry, ...]:
     return tuple(map(_build_entry, raw_entries))
 
 
-_NESTED_MESSAGE_BUILDERS: dict[type, Callable[..., Message]] = {
+_BUILDERS_FOR_NESTED_FIELDS: dict[type, Callable[..., Message]] = {
     Committed: lambda entries, *rest: Committed(_build_entries(entries), *rest),
     CompareEntry: lambda request_id, entry: CompareEntry(request_id, _build_entry(entry)),
     LogChunk: lambda first, entries: LogChunk(first, _build_entries(entries)),
@@ -521,12 +521,12 @@ _NESTED_MESSAGE_BUILDERS: dict[type, Callable[..., Message]] = {
     ),
     Recovered: lambda hard_state, *rest: Recovered(HardState(*hard_state), *rest),
 }
-_MESSAGE_BUILDERS: list[Callable[..., Message]] = [_NESTED_MESSAGE_BUILDERS.get(cls, cls) for cls in KINDS]
+_MESSAGE_BUILDERS: list[Callable[..., Message]] = [_BUILDERS_FOR_NESTED_FIELDS.get(cls, cls) for cls in KINDS]
 
 
 def pack(boot_epoch: int, messages: Sequence[Message]) -> bytes:
     """Pack messages into one frame."""
-    return codec.pack((boot_epoch, *[(_KIND_BY_TYPE[type(message)], *message) for message in messages]))
+    return codec.pack((boot_epoch, *[(_TYPE_CODE_BY_CLASS[type(message)], *message) for message in messages]))
 
 
 def unpack(frame: bytes) -> tuple[int, list[Message]]:

@@ -398,9 +398,11 @@ def _build_schema(message: type[Message]) -> _Schema:
         message,
         tuple(get_origin(hint) or hint for hint in type_hints),
         (...,) * _HEADER_FIELD_COUNT + tuple(defaults),
-        itemgetter(*[position for position, hint in enumerate(type_hints) if hint is int]),
+        itemgetter(*[field_index for field_index, hint in enumerate(type_hints) if hint is int]),
         tuple(
-            (position, _ARRAY_VALIDATORS[hint]) for position, hint in enumerate(type_hints) if hint in _ARRAY_VALIDATORS
+            (field_index, _ARRAY_VALIDATORS[hint])
+            for field_index, hint in enumerate(type_hints)
+            if hint in _ARRAY_VALIDATORS
         ),
     )
 
@@ -421,13 +423,13 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
-    message_type, types, defaults, get_integers, array_validators = _SCHEMAS[kind]
+    message_type, types, defaults, get_integer_fields, array_validators = _SCHEMAS[kind]
     if len(fields) != len(types):
         fields = fields[: len(types)] + defaults[len(fields) :]
-    if tuple(map(type, fields)) != types or max(get_integers(fields)) >= _INTEGER_LIMIT:
+    if tuple(map(type, fields)) != types or max(get_integer_fields(fields)) >= _INTEGER_LIMIT:
         raise Malformed(f"a field of {message_type.__name__} is missing or of the wrong type")
-    for position, is_valid in array_validators:
-        if not is_valid(fields[position]):
+    for position, array_validator in array_validators:
+        if not array_validator(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
     header = Header._make(fields[2:_HEADER_FIELD_COUNT])
     if min(header) < 0 or header.term >= TERM_LIMIT:
@@ -444,7 +446,7 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
             unpack_term_starts(message.term_starts)[-1].index <= message.last_index,
             "a term must not start after the end of the log",
         )
-        expect(min(get_integers(fields)) >= 0, f"a number in {message_type.__name__} is negative")
+        expect(min(get_integer_fields(fields)) >= 0, f"a number in {message_type.__name__} is negative")
     elif isinstance(message, AskLeader):
         request = codec.unpack(message.question)
         expect(

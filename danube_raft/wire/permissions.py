@@ -71,8 +71,8 @@ def for_range(permission: str, *, start: AnyKey, end: AnyKey | None, prefix: Any
 
 def children_prefix(path: str | bytes) -> AnyKey:
     """The prefix of all keys under a path."""
-    data = key_bytes(path)
-    return to_key(data if data.endswith(b"/") else data + b"/")
+    path_bytes = key_bytes(path)
+    return to_key(path_bytes if path_bytes.endswith(b"/") else path_bytes + b"/")
 
 
 def shared_prefix(start: AnyKey, end: AnyKey) -> AnyKey:
@@ -82,9 +82,11 @@ def shared_prefix(start: AnyKey, end: AnyKey) -> AnyKey:
 
 
 def _shared_prefix_length(start: bytes, end: bytes) -> int:
-    size = 0
-    while size < len(start) and start[size] == end[size]:
-        size += 1
+    prefix_length = 0
+    while prefix_length < len(start) and start[prefix_length] == end[prefix_length]:
+        prefix_length += 1
     # "/t/" to "/t0" is everything that begins with "/t/", because "0" follows "/".
-    end_is_successor = size < len(start) and len(end) == size + 1 and end[size] == start[size] + 1
-    return size + end_is_successor
+    is_end_next_prefix = (
+        prefix_length < len(start) and len(end) == prefix_length + 1 and end[prefix_length] == start[prefix_length] + 1
+    )
+    return prefix_length + is_end_next_prefix

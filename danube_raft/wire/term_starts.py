@@ -6,8 +6,8 @@ The rows have no gaps, so they give the term of every entry from the first row t
 purge of their entries, like the timeline history of PostgreSQL. Two nodes can therefore compare their histories even if
 their logs no longer overlap (`raft/log_comparison.py`).
 
-The first row has `UNKNOWN_CHAIN` if the start of its term is not known. That term then starts at or before the row's
-index.
+The first row has `UNKNOWN_CHAIN_HASH` if the start of its term is not known. That term then starts at or before the
+row's index.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from danube_raft.wire.codec import expect
 
 MAX_TERM_STARTS = 1_024
 """Number of recent terms that a node retains and sends."""
-UNKNOWN_CHAIN = bytes(16)
+UNKNOWN_CHAIN_HASH = bytes(16)
 
 _TERM_START_STRUCT = struct.Struct(">QQ16s")
 
@@ -31,21 +31,24 @@ class TermStart(NamedTuple):
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     term: int
-    chain: bytes = UNKNOWN_CHAIN
+    chain: bytes = UNKNOWN_CHAIN_HASH
 
 
 def pack_term_starts(term_starts: Sequence[TermStart]) -> bytes:
     """Pack the newest `MAX_TERM_STARTS` rows."""
-    return b"".join([_TERM_START_STRUCT.pack(*start) for start in term_starts[-MAX_TERM_STARTS:]])
+    return b"".join([_TERM_START_STRUCT.pack(*term_start) for term_start in term_starts[-MAX_TERM_STARTS:]])
 
 
 def unpack_term_starts(packed: bytes) -> list[TermStart]:
     """Unpack at least one row. Raises `codec.Malformed`."""
-    count, remainder = divmod(len(packed), _TERM_START_STRUCT.size)
-    expect(0 < count <= MAX_TERM_STARTS and not remainder, "the term starts have an invalid size")
+    row_count, trailing_bytes = divmod(len(packed), _TERM_START_STRUCT.size)
+    expect(0 < row_count <= MAX_TERM_STARTS and not trailing_bytes, "the term starts have an invalid size")
     term_starts = [TermStart(*row) for row in _TERM_START_STRUCT.iter_unpack(packed)]
     expect(
-        all(older.index < newer.index and older.term < newer.term for older, newer in pairwise(term_starts)),
+        all(
+            earlier_term_start.index < later_term_start.index and earlier_term_start.term < later_term_start.term
+            for earlier_term_start, later_term_start in pairwise(term_starts)
+        ),
         "the indexes and terms of the term starts must increase",
     )
     return term_starts

@@ -49,7 +49,7 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
-from danube_raft.wire.limits import MAX_NESTED_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -224,14 +224,14 @@ def walk_steps(*branches: Branch) -> Iterator[Operation[Any]]:
 
 def count_branch_items(branch: Branch) -> int:
     """The number of steps, including the conditions and steps of nested transactions."""
-    count = len(branch)
+    item_count = len(branch)
     for step in branch:
         if step[STEP_NAME] == TXN:
             nested_txn = parse_nested_txn(step)
-            count += (
+            item_count += (
                 len(nested_txn.compare) + count_branch_items(nested_txn.then) + count_branch_items(nested_txn.else_)
             )
-    return count
+    return item_count
 
 
 # ---------------------------------------------------------------- validators, see `arguments`
@@ -239,7 +239,7 @@ def count_branch_items(branch: Branch) -> int:
 
 def check_conditions(arg_name: str, value: Any) -> Any:
     """The conditions of a transaction."""
-    return arguments.apply_replacements(
+    return arguments.replace_with_canonical_items(
         value, [_check_condition(arg_name, condition) for condition in _check_list(arg_name, value)]
     )
 
@@ -250,8 +250,8 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
             f"{arg_name} must be a list of [field, key, expected] or [field, relation, key, end, expected]"
         )
     field, relation, key, end, expected = parse_condition(condition)
-    check = FIELDS.get(field) if type(field) is str else None
-    if check is None:
+    value_validator = FIELDS.get(field) if type(field) is str else None
+    if value_validator is None:
         raise InvalidArgument(f"{arg_name} has an unknown field; expected one of {', '.join(FIELDS)}")
     is_single_key_equality = relation == EQUAL and end is None
     if not is_single_key_equality and (
@@ -261,16 +261,16 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
             f"{arg_name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} "
             "does not support"
         )
-    check_key = (
+    key_validator = (
         arguments.check_range_bound
         if end is not None
         else arguments.check_prefix
         if field == EMPTY
         else arguments.check_key
     )
-    canonical_key = check_key(f"a key in {arg_name}", key)
+    canonical_key = key_validator(f"a key in {arg_name}", key)
     canonical_end = None if end is None else arguments.check_range_bound(f"a range end in {arg_name}", end)
-    check(f"the expected {field}", expected)
+    value_validator(f"the expected {field}", expected)
     if canonical_key is None and canonical_end is None:
         return None
     key, end = key if canonical_key is None else canonical_key, end if canonical_end is None else canonical_end
@@ -279,24 +279,24 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
 
 def check_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
-    replacement = _check_steps(arg_name, value, 0)
-    branch = value if replacement is None else replacement
-    if count_branch_items(branch) > MAX_NESTED_STEPS:
-        raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_STEPS} items, including nested ones")
+    canonical_branch = _check_steps(arg_name, value, 0)
+    branch = value if canonical_branch is None else canonical_branch
+    if count_branch_items(branch) > MAX_NESTED_TXN_STEPS:
+        raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_TXN_STEPS} items, including nested ones")
     _collect_writes(arg_name, branch)
-    return replacement
+    return canonical_branch
 
 
 def check_read_only_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch that writes nothing."""
-    replacement = check_branch(arg_name, value)
+    canonical_branch = check_branch(arg_name, value)
     if any(step.declaration.kind != READ and not isinstance(step, TxnOp) for step in walk_steps(value)):
         raise InvalidArgument(f"{arg_name} must not contain a write")
-    return replacement
+    return canonical_branch
 
 
 def _check_steps(arg_name: str, value: Any, depth: int) -> Any:
-    return arguments.apply_replacements(
+    return arguments.replace_with_canonical_items(
         value, [_check_step(arg_name, step, depth) for step in _check_list(arg_name, value)]
     )
 
@@ -310,17 +310,17 @@ def _check_step(arg_name: str, step: Any, depth: int) -> Any:
         raise InvalidArgument(
             f"{arg_name} must be a list of [step, argument…]; a step is one of {', '.join((*STEPS, TXN))}"
         )
-    values = step[1:]
-    if not declaration.min_arguments <= len(values) <= declaration.max_arguments:
+    step_arguments = step[1:]
+    if not declaration.min_arguments <= len(step_arguments) <= declaration.max_arguments:
         raise InvalidArgument(
             f"{step_name} in {arg_name} takes {declaration.min_arguments} to {declaration.max_arguments} arguments, "
-            f"got {len(values)}"
+            f"got {len(step_arguments)}"
         )
-    replacements = [
-        check(f"{argument} of {step_name} in {arg_name}", value)
-        for (argument, check, _), value in zip(declaration.checks, values, strict=False)
+    canonical_arguments = [
+        validator(f"{step_argument_name} of {step_name} in {arg_name}", value)
+        for (step_argument_name, validator, _), value in zip(declaration.checks, step_arguments, strict=False)
     ]
-    return arguments.apply_replacements(step, [None, *replacements])
+    return arguments.replace_with_canonical_items(step, [None, *canonical_arguments])
 
 
 def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
@@ -328,9 +328,11 @@ def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
         raise InvalidArgument(f"{TXN} in {arg_name} takes 2 to 3 arguments, got {len(step) - 1}")
     if depth == MAX_TXN_DEPTH:
         raise TooManyOperations(f"{arg_name} has transactions nested more than {MAX_TXN_DEPTH} deep")
-    _, compare, *branches = step
-    replacements = [_check_steps(arg_name, branch, depth + 1) for branch in branches]
-    return arguments.apply_replacements(step, [None, check_conditions(arg_name, compare), *replacements])
+    _, conditions, *branches = step
+    canonical_branches = [_check_steps(arg_name, branch, depth + 1) for branch in branches]
+    return arguments.replace_with_canonical_items(
+        step, [None, check_conditions(arg_name, conditions), *canonical_branches]
+    )
 
 
 def _check_list(arg_name: str, value: Any) -> WireArray:

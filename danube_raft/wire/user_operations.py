@@ -14,7 +14,7 @@ EtcdNameOrEmptyArg: TypeAlias = Annotated[str, arguments.check_etcd_name_or_empt
 PathsArg: TypeAlias = Annotated[tuple[str, ...], arguments.check_permission_paths]
 PasswordHashArg: TypeAlias = Annotated[bytes | None, arguments.check_password_hash]
 SecretArg: TypeAlias = Annotated[bytes, arguments.check_token_secret]
-PermissionBoundArg: TypeAlias = Annotated[bytes, arguments.check_permission_bound]
+PermissionBoundArg: TypeAlias = Annotated[bytes, arguments.check_permission_range_key]
 
 # ---------------------------------------------------------------- user records
 

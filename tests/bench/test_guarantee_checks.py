@@ -48,19 +48,19 @@ def test_version_tracker_rejects_repeated_or_skipped_change(bad_event):
         tracker.apply(bad_event)
 
 
-def test_version_tracker_restarts_at_one_after_delete():
+def test_version_tracker_expects_version_1_for_recreated_key():
     tracker = VersionTracker([make_event("put", "/a", 5).record])
     tracker.apply(make_event("delete", "/a"))
     tracker.apply(make_event("put", "/a", 1))
     assert tracker.versions == {"/a": 1}
 
 
-def test_slow_watcher_check_allows_only_compacted_gaps():
+def test_slow_watcher_check_allows_missing_revisions_only_if_compacted():
     assert check_slow_watcher_output(["event 2", "event 3", "compacted 8", "event 9"]) == (3, 1)
     with pytest.raises(GuaranteeViolation, match="revision 9, but 8"):
         check_slow_watcher_output(["event 2", "compacted 7", "event 9"])
 
 
-def test_interval_latencies_include_write_in_flight_at_its_start():
+def test_latency_window_includes_write_in_flight_when_window_starts():
     writes = [Write(1.0, 0.5, 7), Write(1.9, 3.0, 8), Write(2.5, 0.1, 9), Write(3.0, 0.2, 10)]
     assert latencies_between(writes, started_at=2.0, ended_at=3.0) == [0.1, 3.0]

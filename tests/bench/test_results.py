@@ -35,7 +35,7 @@ def test_ratios_to_etcd_are_computed_within_each_benchmark_round():
     assert first_row_cells(comparison_table(results, [PUT]))[4] == "3.00 (0.50–4.00)"
 
 
-def test_ratio_to_etcd_is_above_one_if_duration_is_shorter():
+def test_speedup_ratio_exceeds_one_if_benchmark_is_faster_than_etcd():
     step = Step(0, "go", "next-write")
     assert table.ratios(make_results([0.5], [1.5], "next_write_s", step=step), step) == [3]
 
@@ -46,7 +46,7 @@ def test_failed_benchmark_run_is_reported_and_has_no_ratio_to_etcd():
     assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.format_tables(results)
 
 
-def test_table_row_excludes_runs_with_other_client_or_network_delay():
+def test_table_row_includes_only_runs_with_matching_client_and_network_delay():
     results = make_results([100], [], "ops_per_s")
     results.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
     results.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")

@@ -146,7 +146,7 @@ def test_unquoted_json_error_suggests_single_quotes(run):
     assert "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
 
 
-def test_option_after_command_overrides_option_before_it(run_fake, monkeypatch):
+def test_option_after_subcommand_overrides_same_global_option(run_fake, monkeypatch):
     run_fake("put", "/k", "1")
     assert run_fake("--output", "json", "get", "/k").json["value"] == 1
     assert run_fake("get", "/k", "--output", "json").json["value"] == 1
@@ -245,7 +245,7 @@ def test_status_has_one_entry_per_endpoint_even_if_down(run, node):
 
 
 @pytest.mark.parametrize("output_format", ["table", "simple"])
-def test_status_prints_responding_nodes_without_waiting(node, output_format, spawn_cli):
+def test_status_prints_responsive_nodes_before_unresponsive_node_times_out(node, output_format, spawn_cli):
     """An operator who investigates a dead node must not wait for its timeout to see the other nodes."""
     with FakeNode() as silent_node:
         silent_node.script += [DROP] * 999
@@ -318,7 +318,7 @@ def test_pipe_closed_by_reader_exits_with_code_0(node, spawn_cli):
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["node", "--help"]])
-def test_help_into_closed_pipe_exits_with_code_0(arguments):
+def test_help_written_to_closed_pipe_exits_with_code_0(arguments):
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "wb") as out:

@@ -37,7 +37,7 @@ def capture_stderr(monkeypatch):
 def test_terminal_progress_bar_is_cleared_on_exit(capture_stderr):
     stderr = capture_stderr(True)
     with ProgressBar("deleting", 2_000, "keys") as bar:
-        bar.set_done(500)
+        bar.set_completed_count(500)
         until(
             lambda: "deleting: [####------------] 25 %, 500 of 2,000 keys" in stderr.getvalue(),
             "the bar",

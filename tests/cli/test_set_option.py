@@ -26,7 +26,7 @@ def local_nodes(monkeypatch):
     return configs
 
 
-def test_values_are_parsed_like_environment_variables(run, started_configs):
+def test_set_option_parses_durations_sizes_booleans_and_lists(run, started_configs):
     assignments = [
         "slow_request_ms=2s", "Snapshot-Log-Bytes=128MiB", "expect_data=yes", "seed_nodes=a:1,b:2", "health_listen=",
         "backup_dir=/backups/a=b",

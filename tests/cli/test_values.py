@@ -26,7 +26,7 @@ from danube_raft_cli.output import compact_json, format_value, value_to_json
         '{"a":[1E1]}',
     ],
 )
-def test_numbers_keep_their_original_digits(argument):
+def test_json_number_text_is_stored_and_printed_unchanged(argument):
     data = encode_value_argument(argument)
     assert data == argument.encode()
     assert format_value(data) == compact_json(value_to_json(data)) == argument

@@ -52,7 +52,7 @@ def test_only_likely_misspelled_variables_cause_a_warning(run, monkeypatch):
     assert warnings[0].endswith("did you mean DANUBE_RAFT_ENDPOINTS?")
 
 
-def test_node_recognizes_the_environment_variable_of_every_option():
+def test_cli_option_env_variables_cause_no_unknown_variable_warning():
     """If this fails, add the new variables to CLI_VARIABLES in danube_raft/config/variables.py."""
     names = option_variables()
     assert f"{PREFIX}GET_LIMIT" in names
@@ -85,14 +85,14 @@ def test_durations_accept_uppercase_and_spaces(text, ms):
     assert parse_duration_ms("--ttl", text) == ms
 
 
-def test_choices_are_case_insensitive(run_fake, monkeypatch):
+def test_enum_option_values_are_case_insensitive(run_fake, monkeypatch):
     run_fake("put", "/k", "1")
     monkeypatch.setenv("DANUBE_RAFT_OUTPUT", '"JSON"')
     assert run_fake("get", "/k", "--consistency", "Linearizable").json["value"] == 1
     assert "--output 'XML': expected simple, table or json" in run_fake("get", "/k", "-o", "XML").err
 
 
-def test_repeated_seed_nodes_merge_and_last_config_file_wins(run, tmp_path, started_configs):
+def test_repeated_seed_nodes_flags_merge_but_only_last_config_flag_is_used(run, tmp_path, started_configs):
     run("node", "start", "--seed-nodes", "a:1", "--seed-nodes", "b:1,c:1")
     assert started_configs[0].seed_nodes == ("a:1", "b:1", "c:1")
     files = [tmp_path / "a.yaml", tmp_path / "b.yaml"]

@@ -30,7 +30,7 @@ FAIL_FAST_S = 30.0
 
 def key_line(cluster_secret, secret=BROKER_SECRET):
     """Return the text of a user's access key for a cluster."""
-    return credentials.to_line(
+    return credentials.encode_key_line(
         UserKey(
             z85.decode(
                 credentials.public_key(credentials.derive_secret(cluster_secret, credentials.CLIENT_PORT_LABEL))
@@ -271,7 +271,7 @@ def test_write_in_flight_is_uncertain_after_access_key_removal(secure_node, open
             store.get("/a")
 
 
-def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypatch):
+def test_access_key_argument_overrides_env_which_overrides_default_file(tmp_path, monkeypatch):
     """An empty path selects no access key."""
     monkeypatch.setattr(keyring, "DEFAULT_KEY_FILE", str(tmp_path / "key"))
     monkeypatch.delenv("DANUBE_RAFT_KEY_FILE")
@@ -280,7 +280,7 @@ def test_key_precedence_is_argument_environment_default_file(tmp_path, monkeypat
 
     def load_key_line(key=None, key_file=None):
         (user_key,), _ = load_keys(key, key_file)
-        return credentials.to_line(user_key)
+        return credentials.encode_key_line(user_key)
 
     write_key_file(tmp_path / "key", key_lines[0])
     assert load_key_line() == key_lines[0]
@@ -309,7 +309,7 @@ def test_access_key_environment_variables_accept_quotes_and_tilde(tmp_path, monk
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", '""')
     assert load_keys(None, None) == ((), "")
     monkeypatch.setenv("DANUBE_RAFT_KEY", f'"{key_line(NEW_SECRET)}"')
-    assert credentials.to_line(load_keys(None, None)[0][0]) == key_line(NEW_SECRET)
+    assert credentials.encode_key_line(load_keys(None, None)[0][0]) == key_line(NEW_SECRET)
     quoted_path = write_key_file(tmp_path / "'quoted'", key_line(OLD_SECRET))
     monkeypatch.chdir(tmp_path)
     assert load_keys(None, quoted_path.name)[1] == quoted_path.name

@@ -26,7 +26,7 @@ def has_no_writes_in_flight(store):
     return session.low_water == session._next_serial
 
 
-def test_bulk_results_keep_input_order_and_share_frames(store, node, monkeypatch):
+def test_bulk_calls_batch_requests_and_report_results_in_input_order(store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 700)
     reports = []
     assert store.put_many(generate_pairs(2_000), on_result=lambda *args: reports.append(args)) == 2_000
@@ -112,7 +112,7 @@ def test_put_many_retries_apply_once_and_last_put_wins(store, node, seed):
     assert {key: int(record[1]) for key, record in node.records.items()} == expected
 
 
-def test_failed_item_stops_put_many_with_incomplete(store, node):
+def test_put_many_raises_incomplete_error_when_an_item_fails(store, node):
     node.script += [PROBE, OK, reject_with(errors.LeaseNotFound("gone")), OK, reject_with(errors.KeyEmpty("empty"))]
     with pytest.raises(errors.Incomplete, match=r"2 failed \(the first at index 1\): gone") as caught:
         store.put_many((f"/k/{number}", number) for number in itertools.count())
@@ -123,7 +123,7 @@ def test_failed_item_stops_put_many_with_incomplete(store, node):
     assert has_no_writes_in_flight(store)
 
 
-def test_put_many_continues_after_on_error(store):
+def test_put_many_with_on_error_callback_continues_after_failed_items(store):
     items = [
         ("/a", 1),
         ("", 2),
@@ -162,7 +162,7 @@ def test_put_many_writes_items_yielded_before_iterator_raises(store, node):
     assert sorted(node.records) == ["/k/0", "/k/1", "/k/2"]
 
 
-def test_outage_stops_put_many_despite_on_error(open_store, node, monkeypatch):
+def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 2)
     node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
     with open_store(node.endpoint) as store:
@@ -266,7 +266,7 @@ def test_bulk_retry_does_not_overwrite_later_put(store, node):
     assert store.get("/a").value == 2
 
 
-def test_quorum_loss_stops_put_many_within_one_window(open_store, node):
+def test_put_many_sends_no_further_requests_after_quorum_loss_timeout(open_store, node):
     """A node without a leader still serves session reads."""
 
     def reject_without_leader(request):

@@ -126,7 +126,7 @@ async def test_input_generator_is_resumable_after_put_many_fails(node, monkeypat
     assert [*incomplete_reports[0].unsent, *[item async for item in items]] == [("/a", 2), *ITEMS]
 
 
-async def test_item_yielded_during_repeated_cancellation_is_reported(node):
+async def test_put_many_reports_input_item_yielded_while_cancelled_twice(node):
     wait_signals, incomplete_reports, close_calls = asyncio.Queue(), [], []
 
     async def flush_on_cancel():
@@ -237,7 +237,7 @@ async def test_abandoned_get_many_stops_its_input_task(node):
     assert not logged_errors
 
 
-def test_closed_get_many_releases_its_input(node):
+def test_closing_get_many_finalizes_its_input_generator(node):
     release_calls = []
 
     def keys():
@@ -306,7 +306,7 @@ async def read_async(store: AsyncMetadataStore) -> None:
 """
 
 
-def test_closing_generators_of_public_api_passes_mypy(tmp_path):
+def test_mypy_accepts_closing_generators_returned_by_public_api(tmp_path):
     script = tmp_path / "program.py"
     script.write_text(TYPED_SCRIPT)
     command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", script]

@@ -73,7 +73,7 @@ def test_discovered_endpoint_of_other_cluster_is_not_used(node, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-def test_mirror_lists_with_session_reads_if_store_default_is_stale(node):
+def test_mirror_loads_with_session_reads_even_if_store_uses_stale_reads(node):
     with (
         MetadataStore(node.endpoint, consistency="stale") as store,
         store.mirror("/"),
@@ -94,7 +94,7 @@ def test_discovery_keeps_configured_and_replaces_removed_endpoints():
     endpoints.mark_down(2, 0.0)
     endpoints.add_members(["d:1", "e:1"])
     assert endpoints.addresses == ("a:1", "b:1", "e:1", "d:1")
-    assert endpoints.next_available(2, 0.0) == 2, "the new endpoint is not marked down"
+    assert endpoints.next_available_index(2, 0.0) == 2, "the new endpoint is not marked down"
 
 
 def test_unresponsive_endpoint_is_no_longer_preferred():

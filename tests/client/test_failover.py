@@ -102,7 +102,7 @@ def test_idle_threads_keep_one_connection_each(node, other_node):
             assert list(channel._links) == [endpoint]
 
 
-def test_alternating_threads_reuse_connections(node, other_node, monkeypatch):
+def test_writes_alternating_between_two_nodes_reuse_connections(node, other_node, monkeypatch):
     """Lone writes go to the leader, and concurrent writes go to the preferred endpoint."""
     monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MAX_MS", math.inf)
     with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:

@@ -97,7 +97,7 @@ def test_watch_connects_despite_slow_dns(node, open_store, fake_dns):
         assert node.requests_for("watch")
 
 
-def test_slow_dns_allows_discovery_and_connection_reuse(node, open_store, fake_dns, monkeypatch):
+def test_client_discovers_cluster_and_reuses_connections_despite_slow_dns(node, open_store, fake_dns, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 20)
     fake_dns.block_s = 0.05
     for name in ("far1", "far2", "far3"):
@@ -133,7 +133,7 @@ def test_connections_closed_during_dns_lookup_leak_no_descriptors(fake_dns):
     context.term()
 
 
-def test_link_local_address_keeps_its_interface(fake_dns):
+def test_resolved_link_local_ipv6_address_keeps_its_scope_id(fake_dns):
     """Names in `.local` resolve to such addresses."""
     fake_dns.addresses["neighbour.local"] = ["fe80::1%1"]
     assert resolve("neighbour.local:7750") == "[fe80::1%1]:7750"

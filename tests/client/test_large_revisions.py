@@ -88,7 +88,7 @@ async def test_watch_yields_to_event_loop_during_large_revision(node, step_count
         assert watch.revision == 2
 
 
-async def test_mirror_applies_large_revision_atomically_and_yields(node, step_counter):
+async def test_mirror_applies_large_revision_atomically_without_blocking_loop(node, step_counter):
     node.page_size = ITEMS_PER_YIELD
     node.records = {key: put_event(key, b"1", 1)[1] for key in all_keys()}
     observed_sizes = set()

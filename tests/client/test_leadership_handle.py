@@ -30,7 +30,7 @@ def set_poll_timing(monkeypatch, poll_ms, validity_ms):
         monkeypatch.setattr(module, "STATE_VALIDITY_MS", validity_ms)
 
 
-def test_leader_view_expires_after_three_seconds(monkeypatch):
+def test_cached_leader_becomes_unknown_three_seconds_after_last_poll(monkeypatch):
     """The view expires even if the polling thread is stuck."""
     now = 100.0
     monkeypatch.setattr(leader_view, "now_ms", lambda: now)
@@ -81,7 +81,7 @@ def test_handle_receives_pushed_leader_changes(node, handle):
     assert len(node.requests_for("leadership_poll")) <= poll_count + 2, "changes are pushed, not polled for repeatedly"
 
 
-def test_changes_yields_current_state_then_updates_until_close(node, threads):
+def test_leadership_iterator_yields_current_state_and_changes_until_closed(node, threads):
     # `aio/test_store.py` tests the asyncio handle, which must be iterated in its own event loop.
     with MetadataStore(node.endpoint) as store:
         handle = store.leadership()
@@ -185,7 +185,7 @@ def test_handle_retries_after_malformed_reply(node, store, monkeypatch):
         wait_for_state(handle, is_leader=True)
 
 
-def test_handle_polls_only_its_endpoint(node, store):
+def test_leadership_handle_polls_only_the_given_endpoint(node, store):
     with FakeNode() as other_node, store.leadership(other_node.endpoint) as handle:
         other_node.set_leader(8, 3)
         wait_for_state(handle, current_leader=8)
@@ -205,7 +205,7 @@ def test_closing_store_closes_its_handles(node, open_store):
         store.leadership()
 
 
-def test_standalone_handle_works_and_stops_its_thread(node):
+def test_standalone_handle_reports_leader_and_stops_thread_on_close(node):
     with LeadershipHandle(node.endpoint) as handle:
         wait_for_state(handle, is_leader=True)
         thread = handle._polling_thread._thread

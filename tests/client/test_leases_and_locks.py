@@ -38,7 +38,7 @@ def test_lease_is_renewed_and_revoked_on_block_exit(danube_store):
     assert lease.state is State.LOST
 
 
-async def test_closed_lock_leaves_no_task(danube_node):
+async def test_closing_lock_leaks_no_asyncio_task(danube_node):
     """This also holds if the store is already closed, because the application may exit right afterwards."""
     tasks_before = asyncio.all_tasks()
     async with AsyncMetadataStore(danube_node.endpoint) as store:
@@ -103,7 +103,7 @@ def test_revoked_lease_becomes_lost(danube_store):
         until(lambda: lease.state is State.LOST, "the loss of the lease")
 
 
-def test_lock_is_exclusive_and_tokens_increase(danube_store, threads):
+def test_lock_is_exclusive_and_fencing_tokens_increase(danube_store, threads):
     """Twenty threads share a store, and increment a key with a non-atomic read and write."""
     tokens = []
 
@@ -173,7 +173,7 @@ async def test_lock_is_lost_if_its_key_is_recreated(danube_node):
                 await asyncio.Event().wait()
 
 
-async def test_lost_lock_cancels_block_and_fences_writes(danube_node):
+async def test_losing_lock_cancels_async_with_body_and_fails_fenced_writes(danube_node):
     cleanups = []
     async with AsyncMetadataStore(danube_node.endpoint) as store:
         with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
@@ -200,7 +200,7 @@ async def test_cancelled_lock_waiter_leaves_queue(danube_node):
         assert await store.keys("/locks/a/") == [held_lock.key]
 
 
-async def test_closing_lock_cancels_holders_with_block(danube_node):
+async def test_closing_held_lock_cancels_its_async_with_body(danube_node):
     async def hold(lock):
         async with lock:
             await asyncio.Event().wait()

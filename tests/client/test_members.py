@@ -49,7 +49,7 @@ def test_leadership_transfer_retry_keeps_target_chosen_by_leader(store, node):
     assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]
 
 
-def test_member_change_timeout_is_uncertain_with_last_reason(store, node):
+def test_member_change_timeout_raises_uncertain_naming_what_it_waited_for(store, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)
     with pytest.raises(errors.Uncertain, match="not done within 800 ms: host3:7650: it does not answer"):
         store.add_member("h:1", timeout_ms=800)
@@ -69,14 +69,14 @@ def test_member_change_survives_leader_loss(node, open_store):
     assert len(node.requests_for("change_members")) >= 4
 
 
-def test_member_not_found_ends_member_change(store, node):
+def test_member_change_raises_member_not_found_even_after_it_started(store, node):
     node.member_change_waits.append(("fetches the log", 7, 700))
     node.script.extend([OK, errors.MemberNotFound("h:1 is no member")])
     with pytest.raises(errors.MemberNotFound):
         store.promote_member("h:1")
 
 
-def test_member_history_decodes_changes(store):
+def test_member_history_returns_member_change_records(store):
     assert store.member_history() == [MemberChangeRecord(1_700_000_000_000, "added", 3, "host3:7650", "members add")]
 
 
@@ -103,7 +103,7 @@ def test_member_change_rejected_after_lost_attempt_is_uncertain(store, node):
         ([OK, errors.Uncertain("no response"), OK], errors.Uncertain),
     ],
 )
-def test_add_member_rejected_before_node_is_invited_is_not_uncertain(store, node, monkeypatch, script, error):
+def test_add_member_rejected_before_any_change_raises_definite_error(store, node, monkeypatch, script, error):
     pending_progress = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
     monkeypatch.setattr(type(node), "_change_members", lambda *_: (pending_progress,))
     node.script.extend([*script, errors.MemberExists("another cluster")])

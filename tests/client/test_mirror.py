@@ -54,7 +54,7 @@ def test_mirror_is_mapping_in_key_order(danube_store, topics):
     assert "3 keys" in repr(topics)
 
 
-def test_mirror_wait_reaches_writes_inside_and_outside_prefix(danube_store, topics):
+def test_mirror_wait_returns_for_revision_written_inside_or_outside_prefix(danube_store, topics):
     topics.wait(danube_store.put("/topics/d", 1).revision)
     assert topics["/topics/d"].value == 1
     result = danube_store.put("/elsewhere", 1)
@@ -77,7 +77,7 @@ def test_wait_for_future_revision_does_not_delay_other_waits(danube_store, topic
         far_waiter.result()
 
 
-def test_on_change_gets_revisions_with_previous_records(danube_store):
+def test_on_change_callback_receives_changes_with_previous_records(danube_store):
     danube_store.put("/c/a", 1)
     reports = []
     with danube_store.mirror("/c/", on_change=reports.append) as mirror:
@@ -287,14 +287,14 @@ def test_mirror_contents_match_dict_model(steps):
         assert contents.revision == revision
 
 
-def test_mirror_copies_prefix_of_highest_code_point(danube_store):
+def test_mirror_copy_accepts_highest_unicode_character_as_prefix(danube_store):
     danube_store.put("\U0010ffff", 1)
     with danube_store.mirror("") as mirror:
         assert list(mirror.copy("\U0010ffff")) == ["\U0010ffff"]
     assert danube_store.txn(when(Prefix("/nothing").is_empty()).then())
 
 
-async def test_mirror_cancelled_with_store_reports_closed_store(danube_node):
+async def test_mirror_read_after_store_shutdown_raises_store_closed_error(danube_node):
     store = AsyncMetadataStore(danube_node.endpoint)
     mirror = await store.mirror("/").open()
     await store.revision()  # lets the mirror's task start

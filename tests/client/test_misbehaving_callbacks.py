@@ -144,7 +144,7 @@ def test_listener_added_after_lease_loss_receives_lost_state(danube_store):
     assert (states.count(State.LOST), late_states) == (1, [State.LOST])
 
 
-def test_listener_gets_suspended_without_reachable_node():
+def test_listener_receives_suspended_state_if_no_node_is_reachable():
     early_states = []
     late_states = []
     with MetadataStore("127.0.0.1:1", timeout_ms=100) as store:
@@ -156,7 +156,7 @@ def test_listener_gets_suspended_without_reachable_node():
     assert early_states == late_states == [State.SUSPENDED]
 
 
-def test_lock_timeout_without_node_reports_unknown_state(danube_node):
+def test_lock_timeout_without_connection_says_lock_state_is_unknown(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=1_000) as store:
         lock = store.lock("/l", wait_ms=300)
         lock._async_resource._send = raise_no_connection

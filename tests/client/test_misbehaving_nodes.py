@@ -70,7 +70,7 @@ def test_member_discovery_moves_reads_off_partitioned_node(node, other_node, ope
         store.get("/new")
         other_node._put("/new", b"1", prev=False)
         monkeypatch.setattr(node, "_members", lambda: ([MEMBER], False))
-        store._endpoints._next_discovery_at = 1.0
+        store._endpoints._next_member_discovery_at = 1.0
         assert store.get("/new").value == 1
 
 

@@ -111,7 +111,7 @@ def test_pickled_transaction_keeps_its_request_and_decoders():
     assert loaded.outcome((False, [(True, [(1,)])]), JSON)[0].results == [1]
 
 
-def test_unpickled_range_step_omits_default_order():
+def test_unpickled_txn_range_step_omits_default_sort_order():
     """Release 0.1.0 rejects a range step with an order."""
     step = pickle.loads(pickle.dumps(Prefix("/p").get()))
     assert step.to_wire(JSON) == ("range", "/p")

@@ -64,7 +64,7 @@ def test_two_clusters_with_leaders_raise_cluster_id_mismatch(node, other_node, s
     assert store.put("/k", 1)
 
 
-def test_store_switches_cluster_when_its_own_has_no_leader(node, other_node, store):
+def test_client_switches_to_other_cluster_when_current_one_has_no_leader(node, other_node, store):
     for number in range(9):
         store.put("/k", number)
     switch_clusters(node, other_node)
@@ -76,7 +76,7 @@ def test_store_switches_cluster_when_its_own_has_no_leader(node, other_node, sto
     assert other_node.records["/k"][1] == b'"new"'
 
 
-def test_store_keeps_cluster_while_other_has_no_leader(node, other_node, store):
+def test_client_does_not_switch_to_other_cluster_that_has_no_leader(node, other_node, store):
     store.put("/k", "mine")
     node.close_port()
     for request in (lambda: store.get("/k"), lambda: store.put("/k", "lost")):
@@ -159,7 +159,7 @@ def test_member_change_never_continues_in_other_cluster(node, other_node, store,
     assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other_node.requests_for("change_members"))
 
 
-def test_mirror_leaves_leaderless_cluster_that_serves_reads(node, other_node, monkeypatch):
+def test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader(node, other_node, monkeypatch):
     """A node of the old cluster remains beside the recovered cluster. Without a leader, it sends no progress marks."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)
     node._put("/k", b'"old"', prev=False)

@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.client.core import operation
 from danube_raft.errors import InvalidArgument
-from danube_raft.wire.client import check_call
+from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.passwords import verify_password
 from danube_raft.wire.user_operations import UserCreateOp, UserPasswordOp
 
@@ -13,17 +13,17 @@ def test_single_permission_path_is_not_split_into_characters():
     """`("/", "a")` would grant permission on every key."""
     request = operation.user_set("u", "/a", ["/b", "/c"], admin=False)
     assert request.args == ("u", ("/a",), ("/b", "/c"), False)
-    check_call(request.op, request.args)
+    validate_before_sending(request.op, request.args)
 
 
 def test_malformed_public_key_is_rejected_before_sending():
     with pytest.raises(InvalidArgument, match="Z85"):
-        check_call("user_key_add", ("u", "h", "secret"))
+        validate_before_sending("user_key_add", ("u", "h", "secret"))
 
 
 def test_password_request_carries_only_hash():
     first, second = (operation.password_request(UserPasswordOp, "u", "größe") for _ in range(2))
-    check_call(first.op, first.args)
+    validate_before_sending(first.op, first.args)
     assert verify_password("größe".encode(), first.args[1])
     assert first.args[2] != second.args[2]
 

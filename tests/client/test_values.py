@@ -55,7 +55,7 @@ def test_copied_record_decodes_its_value():
     assert dataclasses.asdict(Event("put", RECORD))["record"]["raw"] == b'{"n":1}'
 
 
-def test_outcomes_and_transactions_can_be_copied_and_pickled():
+def test_transactions_and_their_results_can_be_copied_and_pickled():
     copied = copy.deepcopy(OUTCOME)
     assert copied[GET] == RECORD
     assert copied[PUT].previous == RECORD
@@ -99,7 +99,7 @@ def test_key_has_condition_rejects_unknown_or_missing_field():
     assert [condition.field for condition in Key("/a").has(**fields)] == ["value", "lease"]
 
 
-def test_transaction_builders_expose_their_name():
+def test_key_prefix_and_counter_builders_have_name_attribute():
     assert [builder_class("/a").name for builder_class in (Key, Prefix, Counter)] == ["/a"] * 3
 
 

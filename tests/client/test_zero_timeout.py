@@ -130,7 +130,7 @@ class SlowLink:
         """Do nothing, because the stub has no sockets."""
 
 
-def test_abandoned_watch_reads_reuse_pending_connection():
+def test_interrupted_watch_poll_does_not_restart_connection_attempt():
     """Otherwise a mirror would stall while an application writes often and waits for each write."""
     links = []
 

@@ -10,7 +10,7 @@ from cluster_keys import ClusterKeys
 from danube_raft import Node
 from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
-from danube_raft.wire.credentials import UserKey, to_line
+from danube_raft.wire.credentials import UserKey, encode_key_line
 
 
 def write_config(tmp_path, content):
@@ -77,7 +77,7 @@ def test_unreadable_file_error_names_the_cause(tmp_path):
     ["", "host", ":7650", "host:", "host:0", "host:65536", "host:x", "host:\u0661", "localhost.example.com:7650",
      "10.0.0.1:7650", "0.0.0.0:7650", "[::]:7650", "*:7650"],
 )  # fmt: skip
-def test_invalid_or_exposed_listen_address_is_rejected(address):
+def test_invalid_or_unprotected_public_listen_address_is_rejected(address):
     with pytest.raises(ConfigInvalid, match="raft_listen"):
         load(None, {"raft_listen": address})
 
@@ -107,7 +107,7 @@ def test_seed_nodes_accept_list_or_comma_separated_string(tmp_path, content):
     assert load(write_config(tmp_path, content)).seed_nodes == ("a:1", "b:2")
 
 
-def test_seed_nodes_come_from_every_source(tmp_path, monkeypatch):
+def test_seed_nodes_can_be_set_in_every_config_source(tmp_path, monkeypatch):
     path = write_config(tmp_path, "seed_nodes: [a:1]")
     assert load().seed_nodes == ()
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODES", "b:1,b:2")
@@ -170,7 +170,7 @@ def test_flags_reject_incompatible_python_types(name, flag_value):
         load(flags={name: flag_value})
 
 
-def test_join_requires_another_seed_node():
+def test_join_setting_requires_seed_node_other_than_own_address():
     """Without another seed node, the node would bootstrap a cluster of its own."""
     for seeds in ((), ("127.0.0.1:7650",)):
         with pytest.raises(ConfigInvalid, match="join = True needs seed_nodes"):
@@ -216,12 +216,12 @@ def test_invalid_advertise_address_is_rejected(name, address):
 
 
 @pytest.mark.parametrize("address", ["nowhere", "10.0.0.1:7850", "0.0.0.0:7850", "localhost:0"])
-def test_invalid_or_exposed_health_listen_is_rejected(address):
+def test_invalid_or_unprotected_public_health_address_is_rejected(address):
     with pytest.raises(ConfigInvalid, match="health_listen = "):
         load(flags={"health_listen": address})
 
 
-def test_health_listen_can_be_exposed_or_disabled(monkeypatch):
+def test_health_listen_accepts_wildcard_address_or_empty_string(monkeypatch):
     assert load(flags={"health_listen": "0.0.0.0:7850", "insecure": True}).health_listen == "0.0.0.0:7850"
     monkeypatch.setenv("DANUBE_RAFT_HEALTH_LISTEN", "")
     assert load().health_listen == ""
@@ -255,7 +255,7 @@ def test_embedded_node_disables_health_endpoint_by_default():
     assert Node(health_listen="127.0.0.1:7850").config.health_listen == "127.0.0.1:7850"
 
 
-def test_cluster_key_allows_remote_listen_and_excludes_insecure(tmp_path):
+def test_cluster_key_allows_non_loopback_address_but_not_insecure_flag(tmp_path):
     file = ClusterKeys(tmp_path / "cluster.key").path
     settings = {"raft_listen": "db1:7650", "client_listen": "db1:7750", "health_listen": ""}
     with pytest.raises(ConfigInvalid, match="set cluster_key_file"):
@@ -273,7 +273,7 @@ def test_unusable_cluster_key_file_raises_clear_error(tmp_path):
         load(flags=flags)
     keys.path.chmod(0o640)
     load(flags=flags)
-    keys.path.write_text(to_line(UserKey(keys.admin, keys.admin)))
+    keys.path.write_text(encode_key_line(UserKey(keys.admin, keys.admin)))
     with pytest.raises(ConfigInvalid, match="is an access key; a node needs the cluster key"):
         load(flags=flags)
     keys.path.unlink()

@@ -93,7 +93,7 @@ def test_password_login_needs_no_client_certificate_once_auth_is_enabled(tmp_pat
 
 @pytest.mark.process
 @pytest.mark.parametrize("has_tls", [True, False])
-def test_remote_port_with_cluster_key_always_needs_login(tmp_path, tls, has_tls):
+def test_public_etcd_port_with_cluster_key_rejects_anonymous_requests(tmp_path, tls, has_tls):
     transport = tls | {"etcd_client_ca_file": ""} if has_tls else {"etcd_plaintext_passwords": True}
     with port_with_cluster_key(tmp_path, **transport) as port:
         for path, fields in (("kv/put", KEY), ("auth/user/add", ROOT), ("cluster/member/list", {})):

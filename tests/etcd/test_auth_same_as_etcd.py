@@ -134,7 +134,7 @@ def test_random_requests_of_several_users_match_etcd(find_executable, tmp_path):
             )
 
 
-def test_unknown_user_error_precedes_empty_role_as_in_etcd(find_executable, tmp_path):
+def test_granting_or_revoking_empty_role_name_returns_same_error_as_etcd(find_executable, tmp_path):
     with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
         servers = create_sessions(address), create_sessions(etcd.addresses[0])
         for method, field in (("Auth/UserGrantRole", "user"), ("Auth/UserRevokeRole", "name")):

@@ -35,7 +35,7 @@ def set_window(call, size):
 @pytest.mark.process
 @pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
 @pytest.mark.parametrize("cancelled_index", [0, 1])
-def test_cancelled_lock_call_keeps_waiter_key_of_call_with_same_lease(address, path, cancelled_index):
+def test_cancelling_lock_rpc_does_not_dequeue_other_rpc_with_same_lease(address, path, cancelled_index):
     holder_lease, shared_lease = (post_json(address, "lease/grant", TTL=60)["ID"] for _ in range(2))
     post_json(address, path, name="Tg==", lease=holder_lease)
     calls = [http.client.HTTPConnection(address, timeout=5) for _ in range(2)]
@@ -79,7 +79,7 @@ def test_request_with_origin_header_is_rejected(address, path, body):
     assert (status, post_json(address, "kv/range", key="bw==").get("kvs")) == (403, None)
 
 
-async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
+async def test_too_many_pending_lease_keep_alives_fail_the_rpc(monkeypatch):
     monkeypatch.setattr(lease, "MAX_PENDING_RENEWALS", 2)
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for _ in range(3):
@@ -91,7 +91,7 @@ async def test_pending_keep_alives_beyond_limit_fail_call(monkeypatch):
     assert call.client.response(call.stream_id)[2].get("grpc-status") == "8"
 
 
-async def test_watch_credit_is_withheld_while_client_is_stalled(monkeypatch):
+async def test_watch_flow_control_credit_is_withheld_while_client_is_not_reading(monkeypatch):
     monkeypatch.setattr(range_watch, "CREDIT_RETURN_THRESHOLD_BYTES", 1)
     call = call_with_watches()
     set_window(call, 0)
@@ -138,9 +138,9 @@ async def test_reading_election_candidates_counts_against_range_memory_limit(pat
     call = FakeNodeCall(path)
     call.send(name=b"e")
     send_replies(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
-    assert pages.PageBudget._total_bytes > 2_000
+    assert pages.PageBudget._held_bytes_of_all_reads > 2_000
     send_replies(call, error_reply(NoLeader))
-    assert pages.PageBudget._total_bytes == 0
+    assert pages.PageBudget._held_bytes_of_all_reads == 0
 
 
 @pytest.mark.parametrize(

@@ -180,7 +180,9 @@ def queued_leases(store):
     return [record.lease for record in records]
 
 
-def test_import_keeps_lock_waiter_order_when_copying_and_following(start_etcd, transport, local_store, start_following):
+def test_import_keeps_lock_queue_order_in_initial_copy_and_live_sync(
+    start_etcd, transport, local_store, start_following
+):
     etcd = start_etcd()
 
     def enqueue(*leases):
@@ -190,17 +192,17 @@ def test_import_keeps_lock_waiter_order_when_copying_and_following(start_etcd, t
 
     etcd.grant(0x10, 0x20, 0x30)
     enqueue(0x20, 0x10)
-    start_following(etcd).complete_copy()
+    start_following(etcd).catch_up_and_verify()
     assert queued_leases(local_store) == [0x20, 0x10]
     enqueue(0x20)
     second_run = start_following(etcd)
-    second_run.complete_copy()
+    second_run.catch_up_and_verify()
     assert queued_leases(local_store) == [0x10, 0x20]
     enqueue(0x30, 0x10)
-    second_run.complete_copy()
+    second_run.catch_up_and_verify()
     assert queued_leases(local_store) == [0x20, 0x30, 0x10]
     etcd.call(REVOKE, ID=str(0x20))
-    second_run.complete_copy()
+    second_run.catch_up_and_verify()
     assert queued_leases(local_store) == [0x30, 0x10]
     assert [lease.lease for lease in local_store.lease_list()] == [0x10, 0x30]
 
@@ -244,18 +246,18 @@ def test_import_survives_compaction_during_first_copy(start_etcd, transport, loc
 
     monkeypatch.setattr(etcd, "pages", pages_then_compaction)
     monkeypatch.setattr(etcd, "watch", late_watch)
-    start_following(etcd).complete_copy()
+    start_following(etcd).catch_up_and_verify()
     assert local_store.keys("k/") == ["k/new"]
 
 
-def test_write_to_target_store_fails_import_and_is_kept(start_etcd, local_store, start_following):
+def test_import_fails_instead_of_overwriting_key_changed_in_target_store(start_etcd, local_store, start_following):
     etcd = start_etcd()
     etcd.put(b"k/a")
     follower = start_following(etcd)
-    follower.complete_copy()
+    follower.catch_up_and_verify()
     local_store.put("k/a", b"newer")
     with pytest.raises(EtcdRequestError, match="another client changed copied keys"):
-        follower.complete_copy()
+        follower.catch_up_and_verify()
     assert local_store.get("k/a").raw == b"newer"
 
 
@@ -265,7 +267,7 @@ def test_import_handles_pages_and_events_above_4_mib(start_etcd, transport, loca
     for value in (b"a", b"b"):
         for number in range(6):
             etcd.put(b"k/%d" % number, value * 1_000_000)
-        follower.complete_copy()
+        follower.catch_up_and_verify()
         follower.close()
         assert [record.raw == value * 1_000_000 for record in local_store.get_prefix("k/")] == [True] * 6
 
@@ -276,7 +278,7 @@ def test_import_keeps_negative_lease_id(start_etcd, transport, local_store, star
     etcd.put(b"k/a", lease=-5)
     ((change,),) = etcd.pages()
     assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
-    start_following(etcd).complete_copy()
+    start_following(etcd).catch_up_and_verify()
     assert [record.lease for record in local_store.get_prefix("k/")] == [2**64 - 5]
 
 
@@ -287,7 +289,7 @@ def add_role_and_user(etcd, name, *permission):
     etcd.ctl("user", "grant-role", name, name)
 
 
-def test_import_copies_users_and_roles_but_keeps_existing(start_etcd, transport, local_store):
+def test_import_copies_users_and_roles_without_overwriting_existing_ones(start_etcd, transport, local_store):
     etcd = start_etcd()
     add_role_and_user(etcd, "app ü", "readwrite", "k/", "--prefix")
     etcd.ctl("role", "grant-permission", "app ü", "read", "m", "--from-key")
@@ -329,7 +331,7 @@ def test_import_copies_users_and_roles_but_keeps_existing(start_etcd, transport,
     assert local_store.auth_status()["revision"] == revision
 
 
-def test_following_import_applies_revocations_made_in_etcd(start_etcd, node, local_store):
+def test_continuous_import_removes_permissions_revoked_in_etcd(start_etcd, node, local_store):
     etcd = start_etcd()
     for name in ("changed", "deleted"):
         add_role_and_user(etcd, name, "readwrite", "a")
@@ -394,14 +396,14 @@ def test_import_uses_gateway_behind_json_only_proxy(start_etcd):
 
 
 @pytest.mark.parametrize("token", ["simple", "jwt,sign-method=HS256,priv-key=secret"])
-def test_import_renews_stale_token(start_etcd, transport, local_store, start_following, tmp_path, token):
+def test_import_renews_stale_etcd_auth_token(start_etcd, transport, local_store, start_following, tmp_path, token):
     (tmp_path / "secret").write_text("s" * 32)
     etcd = start_etcd(f"--auth-token={token}")
     etcd.enable_users()
     with pytest.raises(EtcdRequestError, match="set ETCDCTL_USER"):
         etcd.revision()
     follower = start_following(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
-    follower.complete_copy()
+    follower.catch_up_and_verify()
     follower.close()
     # A password change invalidates simple tokens, and makes the revision in a JWT stale.
     command = [
@@ -416,7 +418,7 @@ def test_import_renews_stale_token(start_etcd, transport, local_store, start_fol
     ]
     subprocess.run(command, input=b"secret\n", check=True, capture_output=True, timeout=60)
     etcd.ctl("--user=root:secret", "put", "k/a", "1")
-    follower.complete_copy()
+    follower.catch_up_and_verify()
     assert local_store.keys("k/") == ["k/a"]
 
 
@@ -429,6 +431,6 @@ def test_import_copies_many_leases_with_short_ttl(start_etcd, local_store, start
         etcd.put(b"k/%d" % lease, lease=lease)
     ttl_s = etcd.lease_ttl_s
     monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
-    start_following(etcd).complete_copy()
+    start_following(etcd).catch_up_and_verify()
     assert [lease.ttl_ms for lease in local_store.lease_list()] == [5_000] * 2_000
     assert local_store.count("k/") == 100

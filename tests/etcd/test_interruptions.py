@@ -14,8 +14,8 @@ from danube_raft.errors import NoLeader
 from danube_raft.node.etcd import cluster
 from danube_raft.node.etcd.front import LeaderPoll
 from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
-from danube_raft.node.transport.client_port import REBIND_AFTER_PAUSE_MS
-from danube_raft.node.transport.node_link import LOST_REPLY
+from danube_raft.node.transport.client_port import REBIND_STALL_THRESHOLD_MS
+from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
 from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.test_client_isolation import error_reply
 from tests.etcd.test_port import FakeLink, FakeNodeCall, reply
@@ -65,7 +65,7 @@ def test_watch_and_request_survive_kv_server_pause(node_and_address):
         server.suspend()
         try:
             with pending_request(address, "kv/put", key=KEY) as put:
-                assert is_silent(put, REBIND_AFTER_PAUSE_MS + 1_100)
+                assert is_silent(put, REBIND_STALL_THRESHOLD_MS + 1_100)
                 server.resume()
                 response = json.load(put.getresponse())
         finally:
@@ -78,12 +78,18 @@ async def test_single_failed_leadership_poll_does_not_report_leader_loss():
     """After a long pause the poll is overdue, and clients that reconnect at that moment would lose their watches."""
     link, leader_reports = FakeLink(), []
     LeaderPoll(link, leader_reports.append).query_leader()
-    for response in (reply(7, 2, ""), LOST_REPLY, reply(7, 2, ""), LOST_REPLY, LOST_REPLY):
+    for response in (
+        reply(7, 2, ""),
+        CONNECTION_LOST_REPLY,
+        reply(7, 2, ""),
+        CONNECTION_LOST_REPLY,
+        CONNECTION_LOST_REPLY,
+    ):
         link.requests[-1][2](response)
     assert leader_reports == [True, True, False]
 
 
-@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.MAX_LEADER_ATTEMPTS, "14")])
+@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.MAX_LEADER_REQUEST_ATTEMPTS, "14")])
 async def test_member_remove_retries_through_election(failures, status):
     call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
     call.send(ID=7, end=True)

@@ -85,7 +85,7 @@ async def is_delayed(attempt):
 async def test_failed_logins_throttle_only_their_host_and_user(hashed_passwords):
     verifier = logins.Logins()
     assert await verifier.verify("home", "root", b"right", b"right")
-    for guess in range(logins.UNTHROTTLED_FAILURES):
+    for guess in range(logins.FAILURES_BEFORE_THROTTLING):
         assert not await verifier.verify("evil", "root", b"%d" % guess, b"right")
     # Even the cached password waits, or the cache would test guesses at full speed.
     assert await is_delayed(verifier.verify("evil", "root", b"right", b"right"))

@@ -80,7 +80,7 @@ def test_member_add_waits_for_node_that_is_still_starting(run_change):
 
 def test_promote_waits_for_the_learner_after_a_long_election(run_change):
     election = [error_reply(errors.NoLeader)] * round(
-        1_000 * cluster.CHANGE_START_TIMEOUT_S / cluster.RETRY_DELAY_MS + 1
+        1_000 * cluster.MEMBER_CHANGE_START_TIMEOUT_S / cluster.RETRY_DELAY_MS + 1
     )
     assert run_change("promote", [*election, LAGGING, DONE])[0] is None
 
@@ -90,7 +90,7 @@ def test_promote_waits_for_the_learner_after_a_long_election(run_change):
     [("add", NO_RESPONSE, "no node responds"), ("promote", LAGGING, "in sync with leader")],
 )
 @pytest.mark.parametrize("timeout_ms", [0, 1_000, ETCDCTL_TIMEOUT_MS])
-def test_unstarted_member_change_is_rejected_before_client_timeout(run_change, action, state, text, timeout_ms):
+def test_member_change_that_cannot_start_fails_before_client_timeout(run_change, action, state, text, timeout_ms):
     error, _, duration_ms = run_change(action, [state], timeout_ms)
     assert (error.status, text in error.text) == (Status.FAILED_PRECONDITION, True)
     assert duration_ms < (timeout_ms or ETCDCTL_TIMEOUT_MS)

@@ -109,7 +109,7 @@ def test_head_request_gets_no_body(address):
 
 
 @pytest.mark.process
-def test_watch_with_prev_kv_does_not_run_out_of_credit(address):
+def test_watch_with_prev_kv_does_not_exhaust_flow_control_credit(address):
     """The node charges credit for these events, so the credit must be returned."""
     base64_value = base64.b64encode(bytes(5_000)).decode()
     connection = http.client.HTTPConnection(address, timeout=20)
@@ -277,14 +277,14 @@ async def test_completed_request_leaves_no_reference_cycle():
         assert sys.getrefcount(stream) == sys.getrefcount(unshared)
 
 
-async def test_idle_watch_is_kept_alive_by_zero_credit_message(monkeypatch):
+async def test_idle_watch_is_kept_alive_by_empty_flow_control_message(monkeypatch):
     """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
     link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
     try:
         watch_id = link.watch(b"", "watch", ("a",), print)
         one_way_requests = []
         monkeypatch.setattr(link, "send_one_way", lambda *request: one_way_requests.append(request))
-        link._sweep_handle.cancel()
+        link._timeout_sweep_timer.cancel()
         link._sweep_timeouts()
         assert one_way_requests == [(b"", "watch_credit", watch_id, 0)]
     finally:

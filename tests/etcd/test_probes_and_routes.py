@@ -101,7 +101,7 @@ async def test_json_stream_requiring_leader_fails_on_leader_loss():
     router = front.EtcdRouter(FakeLink(), has_keys=False)
     client = Client(router.serve)
     stream_id = send_request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
-    router._fail_leader_calls()
+    router._fail_calls_needing_leader()
     client.step()
     assert b"etcdserver: no leader" in client.response(stream_id)[1]
 
@@ -198,7 +198,7 @@ def client_with_certificate(user, is_admin=False, text=b"up 1\n"):
 
 
 @pytest.mark.parametrize(("user", "is_admin"), [("app", False), ("*", False), ("app", True), ("", True)])
-def test_certificate_maps_to_user_or_admin_by_setting(user, is_admin):
+def test_setting_decides_whether_client_certificate_grants_admin(user, is_admin):
     _, router, client = client_with_certificate(user, is_admin)
     exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
     assert router._callers.client_for_request(exchange).user == pack_caller(
@@ -296,7 +296,7 @@ async def call_node(address, path, **fields):
 
 
 @pytest.mark.process
-async def test_merged_range_stream_responses_equal_range(address):
+async def test_merged_range_stream_chunks_equal_unary_range_response(address):
     value = base64.b64encode(bytes(300_000)).decode()
     for key_index in range(10):
         put = post_json(address, "kv/put", key=base64.b64encode(b"s/%d" % key_index).decode(), value=value)
@@ -335,7 +335,7 @@ async def test_range_stream_reads_next_page_only_after_sending(cancels):
         call.client.h2.reset_stream(call.stream_id)
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_000})
     call.client.step()
-    assert (len(call.link.requests), call.client.server._abandoned_request_count) == (2 if cancels else 3, 0)
+    assert (len(call.link.requests), call.client.server._cancelled_but_running_count) == (2 if cancels else 3, 0)
 
 
 @pytest.mark.process

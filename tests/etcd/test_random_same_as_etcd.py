@@ -220,7 +220,7 @@ def test_etcdctl_acquires_lock_behind_1000_waiters(pair, find_executable):
                 locker.kill()
 
 
-def test_replaced_store_does_not_reuse_lease_ids(tmp_path):
+def test_new_cluster_does_not_reuse_lease_ids_of_previous_cluster(tmp_path):
     with new_node(tmp_path / "old") as address:
         old_lease = call(address, "Lease/LeaseGrant", {"TTL": 100})["ID"]
     with new_node(tmp_path / "new") as address:

@@ -11,7 +11,7 @@ from real_cluster import Guard
 from real_node import START_S, RealNode, until
 
 from danube_raft.node.etcd.snapshot import MAX_SNAPSHOT_CALLS
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import post_json
 
@@ -158,7 +158,7 @@ def test_store_survives_migration_from_etcd_and_back(find_executable, tmp_path):
         call_ok(address, "KV/Compact", {"revision": revision, "physical": True}, root)
         assert save(address, "3.db").returncode == 0
     assert run(find_executable("bin/etcdutl"), "snapshot", "status", tmp_path / "3.db").returncode == 0
-    reloaded = load_any(tmp_path / "3.db")
+    reloaded = load_native_or_etcd_snapshot(tmp_path / "3.db")
     assert (reloaded.is_from_etcd, reloaded.machine.revision) == (True, int(revision))
     # Only the supplement stores this value, so etcd has preserved that bucket.
     assert reloaded.machine.leases.next_id > 1
@@ -188,7 +188,7 @@ def test_snapshot_contains_every_acknowledged_write(address, tmp_path, transport
     call_ok(address, "KV/Put", {"key": b"/last", "value": transport.encode()})
     with start_call(address, "Maintenance/Snapshot", {}, transport) as open_call:
         (tmp_path / "db").write_bytes(download(open_call))
-    assert load_any(tmp_path / "db").machine.history.records["/last"][1] == transport.encode()
+    assert load_native_or_etcd_snapshot(tmp_path / "db").machine.history.records["/last"][1] == transport.encode()
 
 
 def has_ended(open_call):

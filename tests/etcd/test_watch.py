@@ -7,7 +7,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
 from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
-from danube_raft.node.transport.node_link import LOST_REPLY
+from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
 from tests.etcd.test_client_isolation import error_reply, set_window
 from tests.etcd.test_port import FakeLink, FakeNodeCall, call_with_watches, record, reply
 
@@ -87,7 +87,7 @@ async def test_watch_progress_query_is_retried_if_newer_event_arrives(monkeypatc
     assert take_ids_and_revisions(call) == [(1, 6), (-1, 6)]
 
 
-async def test_progress_covers_new_watch_but_not_cancelled_watch():
+async def test_progress_response_waits_for_new_watch_but_not_for_cancelled_watch():
     call = call_with_watches(2)
     call.send(progress_request={})
     call.send(create_request={"key": b"a", "start_revision": 3})
@@ -109,7 +109,7 @@ async def test_progress_response_is_not_older_than_its_request():
     assert take_ids_and_revisions(call) == [(-1, 5), (-1, 7), (-1, 7)]
 
 
-async def test_only_idle_started_watches_get_progress_notifications():
+async def test_progress_notifications_skip_busy_and_future_revision_watches():
     call = call_with_watches(3, progress_notify=True)
     for number, create in enumerate(({"progress_notify": True, "start_revision": 7}, {}), 3):
         call.send(create_request={"key": b"a", **create})
@@ -140,7 +140,7 @@ async def test_watch_created_responses_keep_order_across_retry():
     call = FakeNodeCall(PATH)
     for number in (-(2**63), 2**63 - 1):
         call.send(create_request={"key": b"a", "watch_id": number})
-    call.link.watch_callbacks[0](LOST_REPLY)
+    call.link.watch_callbacks[0](CONNECTION_LOST_REPLY)
     call.link.watch_callbacks[1](progress_frame(5))
     call.link.watch_callbacks[1](events_frame(6))
     assert take_ids_and_revisions(call) == []
@@ -169,7 +169,7 @@ async def test_compacted_watch_keeps_id_until_cancelled():
     assert actual == [(7, True, False, 0), (7, False, True, 4), (-1, True, True, 0), (7, False, True, 0)]
 
 
-async def test_denied_watch_has_go_style_cancel_reason():
+async def test_denied_watch_cancel_reason_uses_grpc_go_error_format():
     call = FakeNodeCall(PATH)
     call.send(create_request={"key": b"a"})
     call.link.watch_callbacks[0](error_reply(PermissionDenied))
@@ -180,9 +180,10 @@ async def test_denied_watch_has_go_style_cancel_reason():
 
 
 @pytest.mark.parametrize(
-    ("last_frame", "expected"), [(progress_frame(9), [9, 3, 9]), (LOST_REPLY, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])]
+    ("last_frame", "expected"),
+    [(progress_frame(9), [9, 3, 9]), (CONNECTION_LOST_REPLY, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])],
 )
-async def test_watch_replay_reports_store_revision_only_in_last_response(last_frame, expected):
+async def test_watch_catch_up_reports_current_revision_only_in_last_event_batch(last_frame, expected):
     call = FakeNodeCall(PATH)
     call.send(create_request={"key": b"a", "start_revision": 2})
     for frame in (progress_frame(1, store_revision=9), events_frame(2, 3), events_frame(4), last_frame):
@@ -200,7 +201,7 @@ async def test_watch_fragments_fit_size_limit_and_last_lacks_fragment_flag(monke
     assert actual == [(2, True), (1, True), (1, True), (1, False)]
 
 
-async def test_watch_starts_in_flight_are_limited(monkeypatch):
+async def test_number_of_concurrent_watch_creations_is_limited(monkeypatch):
     monkeypatch.setattr(starts, "MAX_STARTS_IN_FLIGHT", 2)
     call = FakeNodeCall(PATH)
     for _ in range(6):
@@ -212,17 +213,17 @@ async def test_watch_starts_in_flight_are_limited(monkeypatch):
     assert len(call.link.watch_callbacks) == 3
     call.send(cancel_request={"watch_id": 1})
     assert len(call.link.watch_callbacks) == 4
-    call.link.watch_callbacks[2](LOST_REPLY)
+    call.link.watch_callbacks[2](CONNECTION_LOST_REPLY)
     assert len(call.link.watch_callbacks) == 5
     call.link.watch_callbacks[3](progress_frame(5))
     call.link.watch_callbacks[4](progress_frame(5))
     await wait_until(lambda: len(call.link.watch_callbacks) == 6)
     call.link.watch_callbacks[5](progress_frame(5))
     assert [response.watch_id for response in call.take_responses() if response.created] == list(range(6))
-    assert starts.starts_for_link(call.link).queued_count == 0
+    assert starts.start_limiter_for_link(call.link).queued_count == 0
 
 
-def test_watch_starts_are_round_robin_across_calls(monkeypatch):
+def test_queued_watch_creations_are_served_round_robin_across_streams(monkeypatch):
     monkeypatch.setattr(starts, "MAX_STARTS_IN_FLIGHT", 1)
     watch_starts, started = starts.WatchStarts(), []
 
@@ -234,7 +235,7 @@ def test_watch_starts_are_round_robin_across_calls(monkeypatch):
 
     for name in ("a1", "a2", "a3", "a4", "b1", "c1", "b2"):
         watch_starts.add(name[0], NamedWatch(name))
-    watch_starts.drop_queue("c")
+    watch_starts.drop_queued_watches("c")
     for name in started:
         watch_starts.finish(name[0], name)
     assert (started, watch_starts.queued_count) == (["a1", "a2", "b1", "a3", "b2", "a4"], 0)

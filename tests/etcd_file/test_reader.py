@@ -13,11 +13,11 @@ from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_REWRITABLE_BYTES
+from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_VALUE_BYTES
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
 
@@ -27,7 +27,7 @@ FUZZ_ROUNDS = 300
 
 @pytest.mark.parametrize("name", NAMES)
 def test_file_of_each_etcd_release_is_read_completely(tmp_path, name):
-    loaded = load_any(extract_real_file(tmp_path, name))
+    loaded = load_native_or_etcd_snapshot(extract_real_file(tmp_path, name))
     machine, history = loaded.machine, loaded.machine.history
     assert (loaded.is_from_etcd, loaded.unsupported) == (True, ())
     assert len(loaded.warnings) == name.endswith(".db")
@@ -61,7 +61,7 @@ def test_unusable_password_hash_causes_warning(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     costly_hash = b"$2a$16$" + b"." * 53
     file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly_hash)
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     (warning,) = [text for text in loaded.warnings if "cannot log in" in text]
     assert "slow" in warning
     assert "$2a$" not in warning
@@ -70,12 +70,12 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
-    file.put(b"/fits", bytes(MAX_REWRITABLE_BYTES - len(b"/fits")))
+    file.put(b"/fits", bytes(MAX_PUT_KEY_AND_VALUE_BYTES - len(b"/fits")))
     file.put(b"/shrunk", bytes(MAX_REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
     for number in range(MAX_KEYS_IN_WARNINGS + 2):
         file.put(b"/large/%02d" % number, bytes(MAX_REQUEST_BYTES))
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
     assert [text.split("'")[1] for text in key_warnings] == [
         f"/large/{number:02}" for number in range(MAX_KEYS_IN_WARNINGS)
@@ -89,7 +89,7 @@ def test_file_locked_by_etcd_is_rejected(tmp_path):
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         with pytest.raises(DataDirInUse, match="stop etcd"):
-            load_any(path)
+            load_native_or_etcd_snapshot(path)
 
 
 @pytest.mark.parametrize("page", [0, 1])
@@ -98,7 +98,7 @@ def test_file_with_only_one_valid_meta_page_is_readable(tmp_path, page):
     data = bytearray(path.read_bytes())
     data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = bytes(PAGE_BYTES)
     path.write_bytes(data)
-    loaded = load_any(path)
+    loaded = load_native_or_etcd_snapshot(path)
     assert "one meta page is corrupt" in loaded.warnings[1]
     assert loaded.machine.history.records["/a"][1] == b"3"
 
@@ -112,15 +112,15 @@ def test_meta_page_with_higher_transaction_id_is_used(tmp_path, newer_page):
         start = page * PAGE_BYTES + PAGE_HEADER.size
         data[start : start + META_BYTES] = meta._replace(**fields).pack()
     path.write_bytes(data)
-    assert load_any(path).machine.revision == 11
+    assert load_native_or_etcd_snapshot(path).machine.revision == 11
 
 
-def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
+def test_reader_honors_etcdutl_bump_revision_and_mark_compacted(tmp_path):
     """This is what `etcdutl snapshot restore --bump-revision --mark-compacted` leaves."""
     file = EditableFile(extract_real_file(tmp_path))
     file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
     file[buckets.META][buckets.SCHEDULED_COMPACTION_KEY] = buckets.pack_revision(1_011)
-    history = load_any(file.save()).machine.history
+    history = load_native_or_etcd_snapshot(file.save()).machine.history
     assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_010, 123)
     assert (history.events, history.chains) == ([], {})
 
@@ -128,14 +128,14 @@ def test_scheduled_compaction_and_bumped_revision_are_applied(tmp_path):
 def test_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file[buckets.LEASES][LEASE.to_bytes(8)] = protobuf.encode(LEASE, 600, 45)
-    lease = load_any(file.save()).machine.leases.get(LEASE)
+    lease = load_native_or_etcd_snapshot(file.save()).machine.leases.get(LEASE)
     assert (lease.ttl_ms, lease.deadline_ms) == (600_000, 45_000)
 
 
 def test_key_with_missing_lease_is_rewritten_without_lease(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/orphan", b"1", lease=77)
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     assert loaded.machine.history.records["/orphan"][1:6] == (b"1", 12, 13, 2, 0)
     assert "'/orphan' is rewritten without its lease" in loaded.warnings[-1]
 
@@ -145,7 +145,7 @@ def test_revision_that_changes_a_key_twice_is_compacted(tmp_path):
     file.put(b"/a", b"4")
     file.delete(b"/a", position=1)
     file.put(b"/later", b"1")
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     history = loaded.machine.history
     assert (history.compaction_revision, history.revision, history.record_at("/a", 12)) == (12, 13, None)
     assert "from revision 12" in loaded.warnings[-1]
@@ -160,7 +160,7 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     file.put(b"/danube-raft/users/eve", b'{"admin": true, "keys": {}, "read": [], "write": []}')
     file[buckets.USERS][b"\xff"] = protobuf.encode(b"\xff")
     file[buckets.ROLES][b"wide"] = protobuf.encode(b"wide", [protobuf.encode(0, b"k" * 5_000)])
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     assert [text.rpartition(": ")[2] for text in loaded.unsupported] == [
         "it is longer than 4096 bytes",
         "its prefix is reserved",
@@ -170,30 +170,30 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     assert "lacks 1 past versions" in loaded.warnings[-1]
     assert loaded.machine.users.names() == ["alice", "cert", "root"]
     assert (loaded.machine.revision, len(loaded.machine.history.records)) == (16, 124)
-    assert load_any(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
+    assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
 
 
-def test_file_over_quota_loses_history_or_is_rejected_if_keys_exceed_it(tmp_path, monkeypatch):
+def test_file_over_quota_is_compacted_or_rejected_if_live_keys_do_not_fit(tmp_path, monkeypatch):
     file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 100_000)
-    machine = load_any(file.save()).machine
+    machine = load_native_or_etcd_snapshot(file.save()).machine
     assert 11 < machine.history.compaction_revision < machine.revision == 51
     assert (machine.state_bytes < 100_000, len(machine.history.records)) == (True, 123)
     monkeypatch.setattr(limits, "MAX_STATE_BYTES", 50_000)
     with pytest.raises(NoSpace, match="the quota is 50000"):
-        load_any(file.path)
+        load_native_or_etcd_snapshot(file.path)
 
 
 def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file[buckets.META][buckets.STORAGE_VERSION_KEY] = b"3.10.0"
     with pytest.raises(NewerFormat, match=r"storage version 3\.10"):
-        load_any(file.save())
+        load_native_or_etcd_snapshot(file.save())
     file.path.write_bytes(b"".join(write_bolt({b"other": tuple})[1]))
     with pytest.raises(Corrupt, match="without etcd's buckets"):
-        load_any(file.path)
+        load_native_or_etcd_snapshot(file.path)
 
 
 def test_page_cycle_is_reported_as_corrupt(tmp_path):
@@ -205,7 +205,7 @@ def test_page_cycle_is_reported_as_corrupt(tmp_path):
     data[start + PAGE_HEADER.size + 8 : start + PAGE_HEADER.size + 16] = data[start : start + 8]
     path.write_bytes(data)
     with pytest.raises(Corrupt, match="referenced twice"):
-        load_any(path)
+        load_native_or_etcd_snapshot(path)
 
 
 def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
@@ -220,14 +220,14 @@ def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
     for variant in corrupt_variants:
         path.write_bytes(variant)
         with pytest.raises(Corrupt, match=path.name):
-            load_any(path)
+            load_native_or_etcd_snapshot(path)
 
 
 @pytest.mark.parametrize("origin", ["etcd", "danube-raft"])
 def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin):
     path = extract_real_file(tmp_path, "3.4.23.db")
     if origin == "danube-raft":
-        path = EditableFile(write_snapshot_file(tmp_path, load_any(path).machine)).save()
+        path = EditableFile(write_snapshot_file(tmp_path, load_native_or_etcd_snapshot(path).machine)).save()
     data, rng, rejected_count = path.read_bytes(), random.Random(41), 0
     used_offsets = [offset for offset, byte in enumerate(data) if byte not in b"\0x"]
     headers = [start + offset for start in range(0, len(data), PAGE_BYTES) for offset in range(64)]
@@ -245,7 +245,7 @@ def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin
             fuzzed_data[offset] = rng.choice((0, 0xFF, fuzzed_data[offset] ^ 1 << rng.randrange(8)))
         path.write_bytes(fuzzed_data)
         try:
-            machine = load_any(path).machine
+            machine = load_native_or_etcd_snapshot(path).machine
         except Corrupt:
             rejected_count += 1
         else:

@@ -10,7 +10,7 @@ from danube_raft.etcd_file.buckets import TOMBSTONE_SUFFIX, pack_revision
 from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
 
 def put(key, create_revision, revision, version, value=b"v"):
@@ -71,7 +71,7 @@ def test_read_in_imported_history_gap_raises_compacted(monkeypatch, compaction_r
         assert reads[2](store, 5)[3] == len(reads[1](store, 5)[0])
 
 
-def test_txn_reading_history_gap_raises_compacted_from_level_4():
+def test_txn_read_of_missing_history_raises_compacted_from_feature_level_4():
     store = imported_store(UPDATE, level=3)
     steps = (("put", "/new", b""), range_step(4))
     assert store.execute("txn", (), steps, ())[0]
@@ -81,7 +81,7 @@ def test_txn_reading_history_gap_raises_compacted_from_level_4():
         store.execute("txn", (), steps, ())
 
 
-def test_events_at_etcd_compaction_revision_are_served_unless_dropped():
+def test_watch_from_etcd_compaction_revision_needs_its_events_in_the_file():
     assert len(imported_store(UPDATE).poll("/", 4)[0]) == 2
     with pytest.raises(Compacted):
         imported_store([]).poll("/", 4)
@@ -101,12 +101,17 @@ def test_restarted_replica_computes_the_same_history_gap(monkeypatch, items, rev
 
 def test_history_gap_survives_backup_in_etcd_format(tmp_path):
     file = etcd_files.write_snapshot_file(tmp_path, imported_store(CREATION).machine)
-    assert load_any(file).machine.history.oldest_revision == 5
+    assert load_native_or_etcd_snapshot(file).machine.history.oldest_revision == 5
 
 
-def test_native_compaction_revision_is_readable_in_etcd_format(tmp_path):
+def test_compaction_revision_stays_readable_after_etcd_file_round_trip(tmp_path):
     store = Driver()
     for key in ("/a", "/b", "/c"):
         store.execute("put", key, b"")
     store.execute("compact", 3)
-    assert load_any(etcd_files.write_snapshot_file(tmp_path, store.machine)).machine.history.oldest_revision == 3
+    assert (
+        load_native_or_etcd_snapshot(
+            etcd_files.write_snapshot_file(tmp_path, store.machine)
+        ).machine.history.oldest_revision
+        == 3
+    )

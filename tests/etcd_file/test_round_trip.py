@@ -8,7 +8,7 @@ from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
 
 from danube_raft.etcd_file import buckets, revisions, supplement
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
 SEEDS = range(40)
 
@@ -37,7 +37,7 @@ def test_supplement_bucket_contains_no_keys_or_values(tmp_path, seed):
 def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_etcd):
     store = RandomStore(seed)
     file = write_snapshot_file(tmp_path, store.driver.machine)
-    machine = load_any(EditableFile(file).save() if through_etcd else file).machine
+    machine = load_native_or_etcd_snapshot(EditableFile(file).save() if through_etcd else file).machine
     history = machine.history
     skips_revision = through_etcd and store.compacted == store.revision
     assert history.revision == store.revision + skips_revision
@@ -52,9 +52,11 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
 
 def test_tombstone_dropped_by_etcd_3_4_compaction_counts_as_compacted(tmp_path):
     """etcd 3.4.23 was compacted at the delete of revision 5, and did not keep it."""
-    file = write_snapshot_file(tmp_path, load_any(extract_real_file(tmp_path, "3.4.23.snapshot")).machine)
+    file = write_snapshot_file(
+        tmp_path, load_native_or_etcd_snapshot(extract_real_file(tmp_path, "3.4.23.snapshot")).machine
+    )
     assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION_KEY] == buckets.pack_revision(6)
-    assert load_any(file).machine.history.oldest_revision == 5
+    assert load_native_or_etcd_snapshot(file).machine.history.oldest_revision == 5
 
 
 def test_imported_history_gap_is_exported_as_compacted(tmp_path, monkeypatch):
@@ -62,6 +64,6 @@ def test_imported_history_gap_is_exported_as_compacted(tmp_path, monkeypatch):
     edited_file = EditableFile(extract_real_file(tmp_path))
     for value in (bytes(10_001), b"small", b"last"):
         edited_file.put(b"/a", value)
-    file = write_snapshot_file(tmp_path, load_any(edited_file.save()).machine)
+    file = write_snapshot_file(tmp_path, load_native_or_etcd_snapshot(edited_file.save()).machine)
     assert EditableFile(file)[buckets.META][buckets.FINISHED_COMPACTION_KEY] == buckets.pack_revision(13)
-    assert load_any(file).machine.history.oldest_revision == 13
+    assert load_native_or_etcd_snapshot(file).machine.history.oldest_revision == 13

@@ -13,8 +13,8 @@ from danube_raft.etcd_file.bolt_writer import write_bolt
 from danube_raft.kv.accounts import Account, Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import without_records
-from danube_raft.kv.users import User, login_key
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.kv.users import User, password_credential_id
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.passwords import hash_password
 
 HASH = hash_password(b"secret")
@@ -39,7 +39,7 @@ def machine():
     (lease,) = driver.result_for(ACCESS_KEY, "lease_grant", 2_500)[2]
     driver.tick(200)
     driver.execute("put", b"/\xff", b"", False, lease)
-    login = login_key("root", driver.machine.users.accounts.by_name["root"])
+    login = password_credential_id("root", driver.machine.users.accounts.by_name["root"])
     driver.result_for(login, "put", "/by-token", b"1", client_id=2, serial=1, low_water=1)
     return driver.machine
 
@@ -62,7 +62,7 @@ def comparable_state(machine):
 
 
 def test_state_round_trips_exactly_through_etcd_file(tmp_path, machine):
-    loaded = load_any(write_snapshot_file(tmp_path, machine))
+    loaded = load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, machine))
     assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
     assert loaded.warnings + loaded.unsupported == ()
     assert comparable_state(loaded.machine) == comparable_state(machine)
@@ -73,18 +73,20 @@ def test_random_history_round_trips_exactly(tmp_path, seed):
     machine = Driver().machine
     for entry in random_entries(seed, 150):
         machine.apply(entry)
-    assert comparable_state(load_any(write_snapshot_file(tmp_path, machine)).machine) == comparable_state(machine)
+    assert comparable_state(
+        load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, machine)).machine
+    ) == comparable_state(machine)
 
 
 def test_empty_store_round_trips(tmp_path):
-    machine = load_any(write_snapshot_file(tmp_path, Driver().machine)).machine
+    machine = load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, Driver().machine)).machine
     assert (machine.revision, machine.history.compaction_revision, machine.history.records) == (1, 0, {})
 
 
 def test_file_contains_no_token_secret(tmp_path, machine):
     data = write_snapshot_file(tmp_path, machine).read_bytes()
     assert SECRET not in data
-    assert login_key("root", machine.users.accounts.by_name["root"]).encode() not in data
+    assert password_credential_id("root", machine.users.accounts.by_name["root"]).encode() not in data
 
 
 def test_retry_after_restore_is_deduplicated_but_omits_previous_value(tmp_path):
@@ -94,13 +96,13 @@ def test_retry_after_restore_is_deduplicated_but_omits_previous_value(tmp_path):
     session = {"client_id": 1, "serial": 1, "low_water": 1}
     assert driver.execute(*put, **session)[2][1] == b"secret"
     file = write_snapshot_file(tmp_path, driver.machine)
-    driver.machine, driver.twin = load_any(file).machine, load_any(file).machine
+    driver.machine, driver.twin = load_native_or_etcd_snapshot(file).machine, load_native_or_etcd_snapshot(file).machine
     assert (driver.execute(*put, **session), driver.machine.revision) == ((3, 2, None), 3)
 
 
 def test_private_lease_of_release_0_3_0_stays_private(tmp_path, machine, monkeypatch):
     monkeypatch.setattr(writer, "hash_key", bytes)
-    assert load_any(write_snapshot_file(tmp_path, machine)).machine.leases.get(1).private
+    assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, machine)).machine.leases.get(1).private
 
 
 def test_user_path_permissions_and_admin_flags_become_etcd_roles(machine):
@@ -126,13 +128,13 @@ def test_btrees_of_any_shape_round_trip(tmp_path, count, size):
 
 
 def load_after_etcd(file):
-    loaded = load_any(file.save())
+    loaded = load_native_or_etcd_snapshot(file.save())
     assert loaded.is_from_etcd
     assert dump(restore([encode_snapshot(loaded.machine)])) == dump(loaded.machine)
     return loaded.machine
 
 
-def test_file_opened_by_etcd_keeps_users_and_leases(tmp_path, machine):
+def test_users_and_leases_survive_export_to_etcd_and_reimport(tmp_path, machine):
     restored = load_after_etcd(EditableFile(write_snapshot_file(tmp_path, machine)))
     assert (restored.users.by_name, restored.history.events) == (machine.users.by_name, machine.history.events)
     leases = [(x.ttl_ms, x.deadline_ms - restored.cluster_ms, x.private, x.owner) for x in restored.leases.all()]
@@ -168,7 +170,9 @@ def test_user_record_forged_in_etcd_grants_nothing(tmp_path, machine):
     file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/danube-raft/users/broker", BROKER._replace(admin=True).to_json())
     assert load_after_etcd(file).users.by_name["broker"] == BROKER
-    assert load_any(file.path).unsupported == ("key '/danube-raft/users/broker': its prefix is reserved",)
+    assert load_native_or_etcd_snapshot(file.path).unsupported == (
+        "key '/danube-raft/users/broker': its prefix is reserved",
+    )
 
 
 @pytest.mark.parametrize(("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")])
@@ -183,7 +187,7 @@ def test_id_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, la
     assert restored.history.records["/counters/ids"][1::4] == (last_id, 0)
 
 
-def test_private_lease_with_second_key_from_etcd_becomes_shared(tmp_path, machine):
+def test_single_key_lease_becomes_shared_if_etcd_attaches_second_key(tmp_path, machine):
     file = EditableFile(write_snapshot_file(tmp_path, machine))
     file.put(b"/second", b"1", lease=1)
     lease = load_after_etcd(file).leases.get(1)

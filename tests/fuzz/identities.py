@@ -21,7 +21,7 @@ from zmq.utils import z85
 from danube_raft import MetadataStore
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import credentials
-from danube_raft.wire.client import R_STATUS, pack_request, unpack_replies
+from danube_raft.wire.client import REPLY_STATUS, pack_request, unpack_replies
 
 RESPONSE_TIMEOUT_MS = 60_000
 
@@ -55,7 +55,7 @@ class Identity(NamedTuple):
                 pending_count = len(packed)
                 while pending_count:
                     replies = list(unpack_replies(dealer.recv_multipart()[-1]))
-                    assert not any(reply[R_STATUS] for reply in replies), replies[0]
+                    assert not any(reply[REPLY_STATUS] for reply in replies), replies[0]
                     pending_count -= len(replies)
 
 
@@ -74,7 +74,7 @@ def make_keys(directory):
     )
     server_keys = (credentials.public_key(client_port), credentials.public_key(peer_port))
     return Identity("admin", admin_secret, server_keys), Identity(
-        "joining node", credentials.derive_secret(secret, credentials.JOINING_LABEL), server_keys
+        "joining node", credentials.derive_secret(secret, credentials.JOINING_NODE_KEY_LABEL), server_keys
     )
 
 

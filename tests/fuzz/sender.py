@@ -182,7 +182,7 @@ class FuzzConnection:
             except zmq.Again:
                 break
             if self._is_client_port:
-                outcomes += [_outcome_name(reply[client.R_STATUS]) for reply in client.unpack_replies(body)]
+                outcomes += [_outcome_name(reply[client.REPLY_STATUS]) for reply in client.unpack_replies(body)]
             else:
                 outcomes.append("a reply from the peer port")
         return outcomes

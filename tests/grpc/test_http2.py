@@ -31,7 +31,7 @@ def test_request_gets_headers_body_and_trailers():
     assert client.server.unsent_bytes == 0
 
 
-def test_timeout_is_decoded_for_each_cached_header_block():
+def test_grpc_timeout_is_parsed_per_request_despite_header_cache():
     client = Client()
     for timeout, timeout_ms in (("5S", 5_000), ("250m", 250), ("90000u", 90), ("1n", 1)):
         client.request(headers=(*REQUEST, ("grpc-timeout", timeout), ("te", "trailers")))
@@ -88,7 +88,7 @@ def test_data_is_queued_while_transport_is_paused():
     assert (client.server.unsent_bytes, unsent_at_callback) == (0, [0])
 
 
-def test_reset_stream_counts_against_stream_limit_until_work_is_done(monkeypatch):
+def test_cancelled_stream_counts_against_stream_limit_until_handler_ends(monkeypatch):
     """Otherwise a client could open and reset unlimited requests, each as costly as a completed request."""
     monkeypatch.setattr(limits, "MAX_CONCURRENT_CALLS", 2)
     client = Client()
@@ -121,10 +121,10 @@ def test_new_stream_is_refused_only_once_client_stalls(monkeypatch):
     monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100_000)
     client = Client(lambda exchange: respond_immediately(exchange, b"x" * 200_000))
     client.request()
-    client.server.advance_limit_interval()
+    client.server.refresh_rate_limits()
     client.request()
     assert client.resets() == {}
-    client.server.advance_limit_interval()
+    client.server.refresh_rate_limits()
     refused_id = client.request()
     assert client.resets() == {refused_id: ErrorCode.REFUSED_STREAM}
 
@@ -243,7 +243,7 @@ def test_random_frames_cause_no_crash_or_leak(seed):
     assert server.unsent_bytes == server.partial_message_bytes == 0
 
 
-def test_stalled_client_sending_more_data_is_reset(monkeypatch):
+def test_stream_is_reset_if_client_keeps_sending_without_reading(monkeypatch):
     monkeypatch.setattr(limits, "MAX_STALLED_UNSENT_BYTES", 100)
     client = Client()
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
@@ -252,7 +252,7 @@ def test_stalled_client_sending_more_data_is_reset(monkeypatch):
     exchange.send_headers(200, {})
     exchange.on_data = exchange.write
     for _ in range(2):
-        client.server.advance_limit_interval()
+        client.server.refresh_rate_limits()
         client.h2.send_data(stream_id, bytes(200))
         client.step()
     assert (client.resets(), client.server.unsent_bytes) == ({stream_id: ErrorCode.INTERNAL_ERROR}, 0)
@@ -293,7 +293,7 @@ def test_rapid_resets_close_connection(monkeypatch):
     monkeypatch.setattr(limits, "MAX_STREAM_RESET_BURST", 20)
     monkeypatch.setattr(limits, "MAX_STREAM_RESETS_PER_S", 5)
     server = server_after_frames(cancelled_call_frames(20))
-    server.advance_limit_interval()
+    server.refresh_rate_limits()
     server.receive(cancelled_call_frames(5, first=101))
     with pytest.raises(ConnectionFault, match="too many streams were reset"):
         server.receive(cancelled_call_frames(1, first=201))

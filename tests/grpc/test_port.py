@@ -57,7 +57,7 @@ async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monk
             exchanges.append(await arrivals.get())
             exchanges[-1].send_headers(200, {})
             exchanges[-1].write(bytes(size))
-        port._enforce_limits()
+        port._enforce_connection_limits()
         await asyncio.gather(*map(closed_future, exchanges[3:]))
         assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
         for writer in writers:

@@ -11,7 +11,7 @@ from danube_raft.kv import accounts, permissions
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.restorer import restore
-from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, login_key
+from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, password_credential_id
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
@@ -60,7 +60,7 @@ def test_all_credentials_of_a_user_share_its_permissions(store):
     add_user(store, "app", (b"/role", b"", "write"))
     store.execute("user_key_add", "app", "host", "k" * 40)
     store.execute("user_set", "app", (), ("/path",))
-    login = login_key("app", store.machine.users.accounts.by_name["app"])
+    login = password_credential_id("app", store.machine.users.accounts.by_name["app"])
     for key in ("k" * 40, APP_KEY, login):
         assert [status(store, key, "put", each, b"") for each in ("/role", "/path", "/other")] == [
             0,
@@ -98,7 +98,7 @@ def test_rejected_account_command_changes_nothing(store, command, details):
     assert repr(dump(store.machine)["accounts"]) == before
 
 
-def test_auth_enable_needs_root_role_and_no_exposed_node(store):
+def test_auth_enable_needs_root_role_and_no_node_open_without_access_key(store):
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_USER,)
     store.execute("user_create", "root", HASH, SECRET)
     assert store.result("auth_enable")[2] == (accounts.NO_ROOT_ROLE,)
@@ -121,7 +121,7 @@ def test_anonymous_write_is_rejected_while_auth_is_enabled(store):
 
 def test_login_is_invalidated_only_by_password_change(store):
     add_user(store, "app", (b"/a", b"", "write"))
-    login = login_key("app", store.machine.users.accounts.by_name["app"])
+    login = password_credential_id("app", store.machine.users.accounts.by_name["app"])
     enable_auth(store)
     store.execute("role_grant", "app", b"/b", b"", "write")
     assert status(store, login, "put", "/b", b"") == 0
@@ -250,7 +250,7 @@ def test_accounts_need_feature_level_3(command):
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])
-def test_cached_result_with_binary_key_survives_session_reallocation(store, copy):
+def test_cached_result_with_binary_key_survives_copy_of_session_table(store, copy):
     add_user(store, "app", (b"/a", b"/b", "readwrite"))
     enable_auth(store)
     store.execute("put", b"/a\xff", b"old")

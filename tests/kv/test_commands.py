@@ -103,7 +103,7 @@ def test_allocated_ids_start_at_1_and_increase(store):
     assert store.value("/counters/topics") == b"12"
 
 
-def test_counter_name_length_limit_includes_counters_prefix(store):
+def test_counter_name_plus_key_prefix_must_fit_key_size_limit(store):
     """The limit includes the prefix below which counters are stored."""
     name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS_PREFIX)) // 2)
     assert store.execute("allocate_id", name) == (1,)

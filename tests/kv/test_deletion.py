@@ -51,7 +51,7 @@ def test_chunks_delete_exactly_the_keys_under_prefix(seed):
     store.check_equal()
 
 
-def test_delete_chunk_uses_shortest_prefix_within_key_limit():
+def test_chunked_delete_picks_shortest_prefix_within_key_count_limit():
     """Each chunk costs a round trip."""
     store = Driver()
     for number in range(1_000):
@@ -60,7 +60,7 @@ def test_delete_chunk_uses_shortest_prefix_within_key_limit():
     assert steps == (("delete_prefix", "/many/000000"),)
 
 
-def test_chunk_respects_transaction_step_limit():
+def test_chunked_prefix_delete_stays_within_txn_step_limit():
     store = Driver()
     for number in range(2 * MAX_TXN_STEPS):
         store.execute("put", "/p" + chr(0x4E00 + number), b"")
@@ -69,7 +69,7 @@ def test_chunk_respects_transaction_step_limit():
     assert len(steps) == MAX_TXN_STEPS
 
 
-def test_chunks_skip_reserved_keys():
+def test_chunked_prefix_delete_skips_reserved_keys():
     """A prefix delete skips reserved keys, and its chunks must skip them too."""
     store = Driver()
     store.execute("allocate_id", "shop")
@@ -102,7 +102,7 @@ def test_chunk_of_completed_delete_does_not_delete_recreated_keys():
     assert store.value("/p0") == b"new"
 
 
-def test_chunk_succeeds_despite_concurrent_changes():
+def test_chunked_prefix_delete_succeeds_despite_concurrent_writes():
     """Otherwise a constantly rewritten key, or a queue consumer, would block the delete forever."""
     store = Driver()
     for number in range(9):

@@ -73,8 +73,8 @@ def test_only_first_digest_report_of_each_node_is_recorded():
     digests.record_report(7, 1, REPORT_B, 1)
     digests.record_report(7, 2, REPORT_B, 1)
     assert digests.reports_at(7) == {1: REPORT_A, 2: REPORT_B}
-    assert digests.pop_updated_indexes() == [7]
-    assert digests.pop_updated_indexes() == []
+    assert digests.pop_indexes_with_new_reports() == [7]
+    assert digests.pop_indexes_with_new_reports() == []
 
 
 def test_only_newest_digests_are_retained():
@@ -90,7 +90,7 @@ def test_only_newest_digests_are_retained():
 # ---------------------------------------------------------------- commands
 
 
-def test_digest_returns_its_index_and_changes_no_state():
+def test_digest_command_returns_its_log_index_and_changes_no_state():
     machine, reference = populated_machine(), populated_machine()
     revision = machine.revision
     (result,) = apply(machine, payload("digest"), (7, 1, 1))

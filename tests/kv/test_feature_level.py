@@ -107,7 +107,7 @@ def test_level_2_migrates_users_and_counters_in_one_revision():
     store.check_equal()
 
 
-def test_user_copies_stay_readable_for_0_1_0_clients():
+def test_user_records_are_copied_to_legacy_prefix_for_0_1_0_clients():
     """Old clients list `/users/`. No permissions depend on the copies there."""
     store = store_at_level(2)
     store.execute("user_set", "broker", ("/a",), ())
@@ -148,7 +148,7 @@ def test_danube_broker_keys_do_not_block_level_2():
     assert (store.machine.feature_level, store.value("/danube-raft/brokers/leader/2")) == (2, b"8")
 
 
-def test_key_under_counters_prefix_without_counter_mark_is_not_reserved():
+def test_ordinary_key_under_counters_prefix_can_be_written_and_deleted():
     store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/visits", b"7")

@@ -78,13 +78,13 @@ def test_compaction_is_due_when_history_exceeds_limit_by_a_quarter(store):
     history = store.machine.history
     for n in range(12):
         store.execute("put", f"/k{n}", b"x")
-        assert history.next_compaction(10, 1 << 30) is None
+        assert history.next_compaction_revision(10, 1 << 30) is None
     store.execute("put", "/k", b"x")
-    target_revision = history.next_compaction(10, 1 << 30)
+    target_revision = history.next_compaction_revision(10, 1 << 30)
     assert target_revision == 4
     store.execute("compact", target_revision)
     assert len(history.events) == 10
-    assert history.next_compaction(10, 1 << 30) is None
+    assert history.next_compaction_revision(10, 1 << 30) is None
 
 
 def test_byte_limit_compaction_keeps_newest_events(store):
@@ -92,12 +92,12 @@ def test_byte_limit_compaction_keeps_newest_events(store):
     for n in range(10):
         store.execute("put", f"/k{n}", b"x" * 10_000)
     size = record_state_bytes(history.events[0])
-    assert history.next_compaction(1_000, size * 8) is None
-    target_revision = history.next_compaction(1_000, size * 5)
+    assert history.next_compaction_revision(1_000, size * 8) is None
+    target_revision = history.next_compaction_revision(1_000, size * 5)
     assert target_revision is not None
     store.execute("compact", target_revision)
     assert len(history.events) == 5
-    assert history.next_compaction(1_000, 1) is not None
+    assert history.next_compaction_revision(1_000, 1) is not None
 
 
 def test_compaction_never_splits_a_revision(store):
@@ -106,16 +106,16 @@ def test_compaction_never_splits_a_revision(store):
         store.execute("put", f"/k{n}", b"x")
     store.execute("compact", 9)
     store.execute("delete_prefix", "/k")
-    assert history.next_compaction(4, 1 << 30) is None
+    assert history.next_compaction_revision(4, 1 << 30) is None
     for n in range(2):
         store.execute("put", f"/l{n}", b"x")
-    assert history.next_compaction(4, 1 << 30) is None
+    assert history.next_compaction_revision(4, 1 << 30) is None
     for n in range(4):
         store.execute("put", f"/m{n}", b"x")
-    assert history.next_compaction(4, 1 << 30) == 12
+    assert history.next_compaction_revision(4, 1 << 30) == 12
 
 
-def test_all_versions_share_one_key_string(store):
+def test_versions_of_key_share_one_key_string_object_in_memory(store):
     for _ in range(3):
         store.execute("put", "/some/" + "key", b"x")
     store.execute("delete", "/some/key")
@@ -140,7 +140,7 @@ def test_long_history_is_compacted_in_steps(store, monkeypatch):
     for number in range(20):
         store.execute("put", f"/b{number}", b"")
     event_counts = []
-    while (revision := history.next_compaction(10, 1 << 30)) is not None:
+    while (revision := history.next_compaction_revision(10, 1 << 30)) is not None:
         store.execute("compact", revision)
         event_counts.append(len(history.events))
     assert event_counts == [25, 24, 20, 17, 14, 11], "a revision is never split"
@@ -153,9 +153,9 @@ def test_single_revision_far_above_history_limit_is_compacted(store):
         store.execute("put", f"/k{number}", b"")
     store.execute("compact", history.revision)
     store.execute("delete_prefix", "/k")
-    assert history.next_compaction(3, 1 << 30) == history.revision
-    assert history.next_compaction(100, history.event_bytes // 5) == history.revision
-    assert history.next_compaction(4, 1 << 30) is None
+    assert history.next_compaction_revision(3, 1 << 30) == history.revision
+    assert history.next_compaction_revision(100, history.event_bytes // 5) == history.revision
+    assert history.next_compaction_revision(4, 1 << 30) is None
 
 
 def test_long_delete_and_compaction_report_progress(store, monkeypatch):

@@ -49,7 +49,7 @@ def test_put_with_ttl_and_new_value_writes_and_renews(store):
     assert len(store.machine.leases) == 1
 
 
-def test_put_with_ttl_of_same_value_writes_key_that_has_no_lease(store):
+def test_put_with_ttl_rewrites_unchanged_value_if_key_has_no_lease(store):
     store.execute("put", "/t", b"1")
     assert store.execute("put_with_ttl", "/t", b"1", 100) == (3, 2, None, False)
 

@@ -103,7 +103,7 @@ def test_key_counting_in_deleted_ranges_is_charged_to_txn_read_limit():
         Driver().execute("txn", (), steps)
 
 
-def test_visited_records_estimate_of_txn_counts_only_ranges():
+def test_txn_cost_estimate_counts_only_records_in_key_ranges():
     history = store_with_keys(300).machine.history
     one_key = "range", "", None, False, "/k/1", "/k/1\0"
     assert (
@@ -151,7 +151,7 @@ def test_watchable_read_at_compaction_revision_raises_compacted():
 
 
 @pytest.mark.parametrize("level", [2, 3])
-def test_every_read_shows_counter_mark_as_json(level):
+def test_counter_marker_key_has_json_value_in_every_kind_of_read(level):
     store = Driver(level=1)
     store.execute("allocate_id", "old")
     store.execute("raise_feature_level", level)
@@ -167,7 +167,7 @@ def test_every_read_shows_counter_mark_as_json(level):
     assert all(json.loads(record[1]) in ({}, 1) for record in records)
 
 
-def test_txn_shows_counter_mark_as_json_only_from_level_3():
+def test_txn_reads_counter_marker_key_as_json_only_from_feature_level_3():
     for level, value in ((2, b""), (3, b"{}")):
         store = Driver(level)
         store.execute("allocate_id", "ids")

@@ -107,7 +107,7 @@ def test_new_user_of_the_same_name_cannot_renew_old_lock(sender):
 
 
 @credentials
-def test_forbidden_key_attached_by_admin_denies_lease_use_until_deleted(sender):
+def test_user_cannot_use_lease_while_it_holds_key_user_may_not_access(sender):
     store = lock_holder(sender)
     store.execute("put", "/secret", b"", False, LEASE_ID)
     assert statuses(store, sender, *WRITES, LIST_KEYS) == [DENIED] * 6
@@ -127,7 +127,7 @@ def test_denied_keep_alive_renews_none_of_its_leases():
 # ---------------------------------------------------------------- confirmation of the level
 
 
-def test_member_is_unconfirmed_until_it_confirms_level_or_is_removed():
+def test_feature_level_confirmation_is_pending_until_member_acks_or_leaves():
     machine = machine_after(members(1, 1, 2, 3), batch(2, payload("raise_feature_level", 4)))
     machine.apply(batch(3, payload("confirm_feature_level"), (2, 1, 1)))
     assert machine.unconfirmed_members == restore([encode_snapshot(machine)]).unconfirmed_members == {1, 3}
@@ -136,7 +136,7 @@ def test_member_is_unconfirmed_until_it_confirms_level_or_is_removed():
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])
-def test_raising_level_to_4_marks_all_members_unconfirmed(level):
+def test_raising_feature_level_to_4_needs_confirmation_from_every_member(level):
     rises = (batch(index, payload("raise_feature_level", new_level)) for index, new_level in ((2, level), (3, 4)))
     assert machine_after(members(1, 1, 2), *rises).unconfirmed_members == {1, 2}
 
@@ -156,7 +156,7 @@ def test_recovery_raises_feature_level_to_latest_unless_pinned(level, is_held):
 # ---------------------------------------------------------------- copies of user records
 
 
-def test_user_copies_command_needs_feature_level_4():
+def test_toggling_user_record_copies_needs_feature_level_4():
     with pytest.raises(errors.ProtocolVersion, match="needs feature level 4"):
         feature_levels.check_operation(UserCopiesOp.declaration, 3)
 
@@ -193,7 +193,7 @@ class CopiesModel:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_user_copies_never_change_application_keys(seed):
+def test_legacy_user_record_copies_never_overwrite_application_keys(seed):
     rng, store, model = random.Random(seed), Driver(level=1), CopiesModel()
     store.execute("user_set", "ann", (), ())
     model.set_user("ann")

@@ -663,6 +663,6 @@ MachineVersusModel.TestCase.settings = settings(
 TestMachineMatchesModel = MachineVersusModel.TestCase
 
 
-def test_session_serial_limit_exceeds_serials_used_by_reference_model():
+def test_reference_model_stays_below_session_sequence_number_limit():
     """The model uses 20 serials of one session and little data, so that it does not have to implement the limits."""
     assert SESSION_SERIAL_WINDOW > 30

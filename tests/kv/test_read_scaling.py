@@ -163,7 +163,7 @@ def test_cpu_work_to_open_resume_and_close_watches_is_linear():
     assert measure(1_000) < 12 * measure(100)
 
 
-def test_one_collect_call_catches_up_a_bounded_number_of_watches():
+def test_catch_up_work_per_call_does_not_grow_with_lagging_watch_count():
     def measure(size):
         watches = Watches(history_with_keys(100))
         for number in range(size):

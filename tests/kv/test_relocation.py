@@ -9,7 +9,7 @@ from kv_replica import random_entries
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import REVISION_AND_ID_BUMP, relocate
+from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT, relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -38,7 +38,7 @@ def relocated_store(driver):
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 10_000), count=st.integers(0, 200))
-def test_relocation_preserves_records_leases_and_sessions(seed, count):
+def test_restore_to_new_cluster_preserves_records_leases_and_sessions(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""
     machine = Machine()
     machine.set_feature_level(2)
@@ -48,7 +48,7 @@ def test_relocation_preserves_records_leases_and_sessions(seed, count):
     after = machine
     relocate(after, NEW_CONFIGURATION)
     assert dump(clone(after)) == dump(after)
-    assert after.revision == after.history.compaction_revision == before.revision + REVISION_AND_ID_BUMP
+    assert after.revision == after.history.compaction_revision == before.revision + REVISION_AND_ID_INCREMENT
     assert (after.applied_index, after.applied_term) == (before.applied_index, before.applied_term)
     assert after.configuration == NEW_CONFIGURATION
     assert after.origins == {}
@@ -60,15 +60,15 @@ def test_relocation_preserves_records_leases_and_sessions(seed, count):
             continue
         assert new_record[VALUE] is not None
         assert record[VALUE] is not None
-        assert int(new_record[VALUE]) == int(record[VALUE]) + REVISION_AND_ID_BUMP
+        assert int(new_record[VALUE]) == int(record[VALUE]) + REVISION_AND_ID_INCREMENT
         assert (new_record[MOD_REVISION], new_record[VERSION]) == (after.revision, record[VERSION] + 1)
     assert dump(after)["leases"] == dump(before)["leases"]
     assert dump(after)["sessions"] == dump(before)["sessions"]
-    assert after.leases.next_id == before.leases.next_id + REVISION_AND_ID_BUMP
+    assert after.leases.next_id == before.leases.next_id + REVISION_AND_ID_INCREMENT
 
 
 @pytest.mark.parametrize("seed", range(20, 26))
-def test_relocation_never_reuses_revisions_or_ids(seed):
+def test_restore_to_new_cluster_never_reuses_revisions_or_ids(seed):
     """The old cluster continues after the backup, and its clients remember its responses."""
     old = Machine()
     stream = list(random_entries(seed, 300))
@@ -97,18 +97,18 @@ def test_old_cluster_revisions_raise_compacted():
         driver.execute("put", "/a", b"%d" % number)
     new_store = relocated_store(driver)
     last = driver.machine.revision
-    for revision in (1, last, last + 1, last + REVISION_AND_ID_BUMP - 1):
+    for revision in (1, last, last + 1, last + REVISION_AND_ID_INCREMENT - 1):
         with pytest.raises(Compacted):
             new_store.read("get", "/a", revision)
-    for start in (2, last, last + 1, last + REVISION_AND_ID_BUMP):
+    for start in (2, last, last + 1, last + REVISION_AND_ID_INCREMENT):
         with pytest.raises(Compacted):
             new_store.watch(start, "/a", start)
-    new_store.watch("new", "/a", last + REVISION_AND_ID_BUMP + 1)
+    new_store.watch("new", "/a", last + REVISION_AND_ID_INCREMENT + 1)
     new_store.execute("put", "/a", b"new")
-    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + REVISION_AND_ID_BUMP + 1]
+    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + REVISION_AND_ID_INCREMENT + 1]
 
 
-def test_compare_and_swap_matches_only_backed_up_revision():
+def test_cas_after_restore_rejects_revision_written_after_backup():
     driver = Driver()
     backed_up_revision = driver.execute("put", "/a", b"1")[0]
     new_store = relocated_store(driver)
@@ -117,7 +117,7 @@ def test_compare_and_swap_matches_only_backed_up_revision():
     assert new_store.execute("compare_and_swap", "/a", backed_up_revision, b"3")[0] is True
 
 
-def test_retried_write_is_applied_once_after_relocation():
+def test_retried_write_is_applied_once_after_restore_to_new_cluster():
     driver = Driver()
     header = {"client_id": 5, "low_water": 1}
     allocation = request("allocate_id", "n", 3, serial=1, **header)
@@ -131,11 +131,11 @@ def test_retried_write_is_applied_once_after_relocation():
     assert results is not None
     assert results[0][0] == 0
     assert new_store.value("/late") == b""
-    assert new_store.execute("allocate_id", "n")[0] == 3 + REVISION_AND_ID_BUMP + 1
+    assert new_store.execute("allocate_id", "n")[0] == 3 + REVISION_AND_ID_INCREMENT + 1
     new_store.check_equal()
 
 
-def test_relocation_preserves_remaining_ttl():
+def test_restore_to_new_cluster_preserves_remaining_ttl():
     driver = Driver()
     driver.execute("put_with_ttl", "/a", b"", 1_000)
     driver.tick(600)
@@ -148,7 +148,7 @@ def test_relocation_preserves_remaining_ttl():
     new_store.check_equal()
 
 
-def test_relocation_drops_batch_dedup_state_of_old_nodes():
+def test_restore_to_new_cluster_drops_batch_dedup_state_of_old_nodes():
     """The new cluster may allocate the same node ids, however unlikely."""
     driver = Driver()
     driver.execute("put", "/a", b"1")
@@ -157,7 +157,7 @@ def test_relocation_drops_batch_dedup_state_of_old_nodes():
     assert new_store.batch([request("put", "/b", b"")], origin) is not None
 
 
-def test_nearly_full_counter_is_exhausted_by_relocation():
+def test_restore_to_new_cluster_caps_id_counter_at_max_integer():
     driver = Driver()
     for _ in range(2):
         driver.execute("allocate_id", "n", 1_000_000)
@@ -172,14 +172,14 @@ def test_nearly_full_counter_is_exhausted_by_relocation():
         new_store.execute("allocate_id", "n")
 
 
-def test_relocation_rejects_exhausted_lease_ids():
+def test_restore_to_new_cluster_fails_if_lease_ids_are_exhausted():
     machine = Machine()
-    machine.leases = Leases.restore(MAX_INTEGER - REVISION_AND_ID_BUMP - 1, [])
+    machine.leases = Leases.restore(MAX_INTEGER - REVISION_AND_ID_INCREMENT - 1, [])
     with pytest.raises(InvalidArgument, match="too often"):
         relocate(machine, NEW_CONFIGURATION)
 
 
-def test_relocated_log_continues_after_last_entry():
+def test_log_of_restored_cluster_continues_after_last_backed_up_entry():
     machine = Machine()
     for entry in random_entries(20, 10):
         machine.apply(entry)

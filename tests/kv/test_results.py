@@ -13,7 +13,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import limits
 from danube_raft.kv.record import record_state_bytes
-from danube_raft.kv.results import nested_field_bytes
+from danube_raft.kv.results import tuple_fields_size_bytes
 from danube_raft.wire.limits import MAX_INTEGER
 
 CLIENT = 5
@@ -46,7 +46,9 @@ REJECTIONS = [
 @pytest.mark.parametrize(
     ("prepare", "command", "error", "details", "message"), REJECTIONS, ids=[record[2].__name__ for record in REJECTIONS]
 )
-def test_cached_rejection_has_no_message_but_client_gets_one(monkeypatch, prepare, command, error, details, message):
+def test_error_text_is_sent_to_client_but_not_stored_in_session_cache(
+    monkeypatch, prepare, command, error, details, message
+):
     """Digests cover cached results.
 
     If those held messages, a release with different wording would count as diverged.
@@ -76,7 +78,7 @@ def test_stale_serial_and_session_limit_errors_explain_their_cause(monkeypatch):
         store.execute("put", "/a", b"", client_id=CLIENT + 1, serial=1)
 
 
-def test_record_adds_same_state_bytes_in_cached_result_and_history():
+def test_record_size_is_counted_equally_in_session_cache_and_history():
     record = ("/é", b"value", 2, 3, 2, 0, 1_700_000_000_000)
-    assert nested_field_bytes((3, 2, record)) == record_state_bytes(record)
-    assert nested_field_bytes((3, 2, None)) == 0
+    assert tuple_fields_size_bytes((3, 2, record)) == record_state_bytes(record)
+    assert tuple_fields_size_bytes((3, 2, None)) == 0

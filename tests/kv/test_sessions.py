@@ -54,14 +54,14 @@ def test_retry_in_same_batch_is_deduplicated(store):
     assert store.batch([put, put]) == [(0, 2, (2, 1, None))] * 2
 
 
-def test_serials_may_arrive_in_any_order(store):
+def test_session_accepts_write_sequence_numbers_in_any_order(store):
     assert _put(store, 3, 1)[1] == 2
     assert _put(store, 1, 1)[1] == 3
     assert _put(store, 3, 1)[1] == 2
     assert _put(store, 2, 1)[1] == 4
 
 
-def test_serial_below_low_water_is_stale(store):
+def test_write_below_session_low_water_mark_is_rejected_as_stale(store):
     for serial in range(1, 6):
         _put(store, serial, 1)
     _put(store, 6, 5)
@@ -70,7 +70,7 @@ def test_serial_below_low_water_is_stale(store):
     assert store.read("get", "/a")[0][4] == 6
 
 
-def test_missing_low_water_discards_all_earlier_results(store):
+def test_write_without_low_water_mark_discards_earlier_cached_results(store):
     for serial in range(1, 1_000):
         assert _put(store, serial)[0] == 0
     assert cached_serials(store.machine) == {1: [999]}
@@ -147,7 +147,7 @@ def test_session_within_retry_window_is_not_evicted(store, monkeypatch):
     store.check_equal()
 
 
-def test_large_result_is_cached_without_record(store):
+def test_retry_of_write_with_oversized_result_omits_previous_record(store):
     store.execute("put", "/a", b"x" * limits.MAX_CACHED_RESULT_BYTES)
     first = store.result("delete", "/a", True, client_id=1, serial=1, low_water=1)
     assert len(first[2][1][1]) == limits.MAX_CACHED_RESULT_BYTES
@@ -229,7 +229,7 @@ def test_restored_replica_handles_sessions_identically(seed, monkeypatch):
         assert list(encode(machine)) == list(encode(restored))
 
 
-def test_reallocation_preserves_sessions_and_results():
+def test_rebuilding_session_table_in_memory_keeps_cached_results():
     sessions, record = Sessions(), ("/k", b"v", 2, 2, 1, 0, 0)
     writes = [
         (1, 1, 1, (0, 2, (2, 1, None))),

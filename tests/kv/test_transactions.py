@@ -6,7 +6,7 @@ from kv_driver import Driver, request
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
-from danube_raft.wire.client import check_call
+from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_TXN_STEPS
 
 
@@ -270,7 +270,7 @@ def test_range_orders_keys_by_bytes(store):
 @pytest.mark.parametrize("relation", [{}, ({},)])
 def test_txn_condition_with_non_string_operator_is_rejected(relation):
     with pytest.raises(errors.InvalidArgument, match="relation"):
-        check_call("txn", ((("version", relation, "/a", None, 1),), ()))
+        validate_before_sending("txn", ((("version", relation, "/a", None, 1),), ()))
 
 
 def test_delete_range_skips_counter_created_in_same_txn(store):

@@ -126,7 +126,7 @@ def test_only_user_commands_write_user_records(store):
             store.execute(*command)
 
 
-def test_user_set_keeps_access_keys_and_removed_access_key_is_rejected(store):
+def test_access_key_survives_user_update_and_stops_working_once_removed(store):
     add_user(store, read=("/a",))
     store.execute("user_set", "u", (), ("/a",))
     assert store.result_for(KEY, "put", "/a", b"1")[0] == 0
@@ -221,7 +221,7 @@ def test_retry_after_revocation_returns_redacted_result(store):
     assert store.result_for(KEY, "put", "/a", b"2", client_id=5, serial=1)[0] == code(StaleSerial)
 
 
-def test_retry_naming_permitted_key_does_not_leak_forbidden_record(store):
+def test_retry_with_different_key_does_not_leak_forbidden_cached_record(store):
     add_user(store, write=("/a", "/b"))
     store.result_for(KEY, "put", "/a", b"secret")
     assert store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)[2][2]
@@ -306,7 +306,7 @@ def test_lease_is_invisible_to_other_users(store):
     assert store.execute("lease_revoke", 1) == (1,)
 
 
-def test_placeholder_key_is_rejected_as_access_key():
+def test_internal_user_identifier_cannot_be_added_as_access_key():
     """Otherwise two users would share an entry of `by_key`, and removing the second would stop every replica."""
     driver = Driver()
     driver.execute("user_set", "alice", (), (), False)

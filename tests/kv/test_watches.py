@@ -126,7 +126,7 @@ def test_slow_watch_gets_compacted_and_is_removed(store):
     assert len(store.watches) == 1
 
 
-def test_watch_without_credit_pauses_and_loses_nothing(store):
+def test_watch_out_of_flow_control_credit_pauses_and_loses_no_event(store):
     store.watches.add("w", "/a", None, 1)
     store.events()
     for n in range(3):
@@ -139,7 +139,7 @@ def test_watch_without_credit_pauses_and_loses_nothing(store):
     assert store.watches.progress_revision("w") == 4
 
 
-def test_credit_decreases_by_frame_size_and_is_capped(store):
+def test_flow_control_credit_decreases_by_frame_size_and_is_capped(store):
     store.watches.add("w", "", None, 100)
     store.events()
     store.execute("put", "/a", b"x" * 50)
@@ -361,7 +361,7 @@ def test_poll_below_compaction_raises_compacted(store):
         store.poll("/a", 2)
 
 
-def test_poll_advances_over_unmatched_events_in_steps(store, monkeypatch):
+def test_watch_poll_scans_limited_number_of_unmatched_events_per_call(store, monkeypatch):
     monkeypatch.setattr(kv_events, "MAX_SCANNED_EVENTS", 3)
     for _ in range(5):
         store.execute("put", "/a", b"x")
@@ -400,7 +400,7 @@ def test_progress_revision_excludes_queued_but_unsent_events(store):
     assert store.watches.progress_revision("w") == 3
 
 
-def test_watch_without_credit_advances_over_unmatched_events(store):
+def test_watch_out_of_flow_control_credit_still_skips_unmatched_events(store):
     for _ in range(3):
         store.execute("put", "/a", b"x")
     store.watches.add("poor", "/b", 2, 0)
@@ -409,7 +409,7 @@ def test_watch_without_credit_advances_over_unmatched_events(store):
     assert (store.watches.progress_revision("poor"), store.watches.progress_revision("rich")) == (4, 4)
 
 
-def test_collect_respects_total_byte_budget(store):
+def test_watch_fan_out_stays_within_byte_budget_per_call(store):
     """Sending one large frame to a thousand watches at once would take a gigabyte."""
     for number in range(20):
         store.watches.add(number, "/", None, 1 << 20)

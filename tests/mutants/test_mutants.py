@@ -70,7 +70,7 @@ def test_mutant_applies_to_source_and_compiles(path):
     assert all((ROOT / test).is_file() for test in mutant.tests)
 
 
-def test_mutant_caught_by_field_names_an_existing_test_or_a_seed():
+def test_each_mutant_names_existing_test_or_seed_that_catches_it():
     """Collects the tests, because `caught_by` may include the ID of a parameter set."""
     mutants = [load(path) for path in mutant_files()]
     test_ids = {mutant.name: mutant.caught_by for mutant in mutants if not re.fullmatch(r"seed \d+", mutant.caught_by)}

@@ -228,7 +228,7 @@ def test_lease_keeps_remaining_ttl_after_power_loss():
     assert node.call("get", "/t")[2] is None
 
 
-def test_idle_leader_checkpoints_lease_time():
+def test_idle_leader_persists_elapsed_ttl_only_while_leases_exist():
     node = SteppedNode()
     node.call("put_with_ttl", "/t", b"x", 10_000)
     node.advance(9_000)
@@ -256,7 +256,7 @@ def test_apply_exception_names_entry_and_stops_node(monkeypatch):
 # ---------------------------------------------------------------- watches
 
 
-def test_watch_pauses_without_credit_and_resumes():
+def test_watch_pauses_until_client_grants_flow_control_credit():
     node = SteppedNode()
     watch = node.send("watch", "/a", None, 1)
     for value in range(3):
@@ -359,7 +359,7 @@ def test_watch_resumes_without_gap_after_power_loss():
     assert [revision for *_, revision in node.events(watch)] == [4, 5, 6]
 
 
-def test_watch_before_compaction_gets_compacted_error():
+def test_watch_from_compacted_revision_gets_compacted_error():
     node = SteppedNode(replace(Config(), history_max_events=20))
     for value in range(60):
         node.call("put", "/a", b"%d" % value)
@@ -492,7 +492,7 @@ def test_messages_from_non_members_are_rejected_and_counted():
     assert (status["role"], status["term"]) == ("leader", 2)
 
 
-def test_member_replies_to_probe_and_rejects_prepare_init():
+def test_member_returns_node_info_and_rejects_bootstrap_proposal():
     node = SteppedNode()
     header = peer.Header(0, 8, 0, 0, 1)
     node.queue_peer_message(FromPeer((b"p", b""), header, peer.GetNodeInfo(41)))

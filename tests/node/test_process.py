@@ -7,7 +7,7 @@ import pytest
 from danube_raft.node import process
 
 
-def test_loaded_state_is_frozen_before_garbage_collection():
+def test_gc_freeze_excludes_loaded_state_from_full_collection():
     """With millions of keys the collection would take seconds, during which the process cannot report progress."""
     state = [[number] for number in range(1_000)]
     was_scanned = []
@@ -26,7 +26,7 @@ def test_loaded_state_is_frozen_before_garbage_collection():
 
 
 @pytest.mark.parametrize("generation", [1, 2])
-def test_garbage_collection_survivors_are_frozen(generation):
+def test_objects_surviving_gc_are_excluded_from_later_collections(generation):
     """With three million keys, each full collection would pause the process for 0.6 s."""
     gc.callbacks.append(process._freeze_gc_survivors)
     try:

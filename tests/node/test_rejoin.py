@@ -105,7 +105,7 @@ def test_log_is_moved_aside_if_node_identity_is_unknown(locked_dir, caplog):
     assert f"starts empty as new node {new_identity.node_id}" in caplog.messages[-1]
 
 
-def test_unreadable_disk_changes_no_files(locked_dir, monkeypatch):
+def test_io_error_while_reading_node_identity_leaves_files_unchanged(locked_dir, monkeypatch):
     def fail(*_):
         raise OSError(5, "Input/output error")
 

@@ -83,7 +83,7 @@ def test_second_io_error_exits_with_disk_exit_code(tmp_path):
 
 
 @needs_strace
-def test_io_error_after_stable_period_restarts_again(tmp_path):
+def test_io_error_long_after_previous_one_restarts_instead_of_exiting(tmp_path):
     """The stable period is set to zero."""
     with RealNode(tmp_path / "data", disk_stable_ms=0) as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
@@ -95,7 +95,7 @@ def test_io_error_after_stable_period_restarts_again(tmp_path):
         assert node.count_in_log("restarting the core processes") == 2
 
 
-def test_consensus_opens_no_data_files(tmp_path):
+def test_consensus_process_opens_no_data_files(tmp_path):
     """The exceptions are its log output and the directory lock, which all processes hold and none writes."""
     with RealNode(tmp_path / "data") as node, node.store() as store:
         store.put("/k", 1)

@@ -110,7 +110,7 @@ def clusters(tmp_path_factory):
         for name, case in SELECTED_CASES.items()
     ],
 )
-def test_cluster_recovers_from_fault_with_valid_history(name, clusters):
+def test_cluster_recovers_from_fault_and_client_history_stays_consistent(name, clusters):
     case = SELECTED_CASES[name]
     try:
         run_case(name, case, clusters.get(case))

@@ -96,7 +96,7 @@ def is_closed(connection):
         return True
 
 
-def test_cut_proxy_resets_old_and_new_connections_until_healed(echo):
+def test_proxy_partition_resets_open_and_new_connections_until_healed(echo):
     with Proxy(echo.endpoint) as proxy:
         with connect(proxy) as connection_1:
             assert round_trip(connection_1, b"x") == b"x"

@@ -126,7 +126,7 @@ def test_dashboard_and_alerts_use_only_exported_metrics(samples):
 
 
 @pytest.mark.process
-def test_node_exports_metrics_of_etcd_mixin(samples):
+def test_node_exports_metrics_required_by_etcd_monitoring_mixin(samples):
     assert set(ETCD_MIXIN_METRICS.split()) <= {item.name for item in samples}
     value = {(item.name, item.labels.get("grpc_code")): item.value for item in samples}
     assert value["etcd_server_has_leader", None] == 1
@@ -209,7 +209,7 @@ def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
 
 
 @needs_promtool
-def test_restart_alert_includes_cause_if_metric_exports_it(tmp_path):
+def test_restart_alert_has_cause_label_only_if_node_exports_cause(tmp_path):
     series = [{"series": series_name("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
     cause = 'process="etcd",cause="PortInUse"'
     series.append({"series": series_name(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})

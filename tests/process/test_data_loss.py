@@ -44,7 +44,7 @@ def write_keys(node, count=30):
     ("damage", "reason"),
     [(truncate_wal, "the log ends at entry"), (delete_identity, "identity.json is missing")],
 )
-def test_lone_node_with_data_loss_exits_with_remedy(tmp_path, damage, reason):
+def test_single_node_with_data_loss_exits_and_suggests_node_recover(tmp_path, damage, reason):
     with RealNode(tmp_path / "data") as node:
         write_keys(node)
         node.kill_all()

@@ -72,7 +72,7 @@ def test_exposed_node_does_not_start_on_auth_enabled_data(tmp_path):
     check_start_is_rejected(recovered)
 
 
-def test_exposed_node_without_auth_marker_exits_after_log_replay(tmp_path, expose):
+def test_exposed_node_exits_if_log_replay_shows_auth_is_enabled(tmp_path, expose):
     marker = AuthMarker(tmp_path / "data")
     with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
         add_root(store)

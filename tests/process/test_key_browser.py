@@ -166,7 +166,7 @@ def test_saving_changes_only_the_edited_bytes(page, store):
         assert store.get(f"/exact/{number}").raw.decode() == expected
 
 
-def test_json_is_formatted_densely_only_above_the_line_limit(page):
+def test_json_uses_compact_layout_only_if_it_exceeds_max_line_count(page):
     value = {"empty": [], "point": {"x": [1, 2]}, "numbers": list(range(100)), "last": "a, [b"}
     formats = """async text => {
       const {formatJson} = await import("./layout.js");

@@ -102,7 +102,7 @@ def test_sigterm_to_all_processes_stops_cleanly(tmp_path):
         assert not node.count_in_log("Traceback")
 
 
-def test_processes_have_names_and_default_scheduling(shared_node):
+def test_child_processes_have_own_names_and_inherit_cpu_scheduling_policy(shared_node):
     """Under another scheduling policy, a put beside a busy process took twice as long."""
     processes = [shared_node.process, *map(shared_node.child, PROCESSES)]
     assert {process.name() for process in processes[1:]} == {f"dr-{name}" for name in PROCESSES}
@@ -153,7 +153,7 @@ def test_newer_or_corrupt_data_dir_causes_matching_exit_code(tmp_path):
     assert (code, "format" in line) == (14, True)
 
 
-def test_older_version_exits_at_higher_feature_level(tmp_path, monkeypatch):
+def test_node_exits_if_its_data_has_unsupported_feature_level(tmp_path, monkeypatch):
     """The older version might misinterpret later entries. The threaded node simulates the newer version."""
     level = limits.FEATURE_LEVEL + 1
     monkeypatch.setattr(limits, "FEATURE_LEVEL", level)

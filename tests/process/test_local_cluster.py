@@ -166,7 +166,7 @@ def test_existing_cluster_keeps_its_size_and_ports(tmp_path, clusters_to_close):
     assert restarted.process.stderr.read().endswith(b"because an existing cluster keeps its ports\n")
 
 
-def test_occupied_port_stops_cluster_and_is_named(tmp_path, clusters_to_close):
+def test_cluster_start_fails_with_error_naming_the_occupied_port(tmp_path, clusters_to_close):
     base_port = free_ports(9)[0]
     with socket.socket() as occupant:
         occupant.bind(("127.0.0.1", base_port + 1))

@@ -69,7 +69,7 @@ def req_client(node, relaxed=False):
             socket.send(frame)
             response = socket.recv()
             # A node computes one digest at a time.
-            return send(frame) if msgpack.unpackb(response)[client.R_STATUS] == Overloaded.code else response
+            return send(frame) if msgpack.unpackb(response)[client.REPLY_STATUS] == Overloaded.code else response
 
         yield send
 
@@ -104,21 +104,21 @@ def test_new_node_returns_the_documented_responses(node):
 def test_unary_operations_work_with_req_socket(node):
     with req_client(node) as send, req_client(node, relaxed=True) as send_relaxed:
         grant = client.pack_request("lease_grant", REQUEST_ID, 60_000)
-        while msgpack.unpackb(send(grant))[client.R_RESULT] < LEASE:
+        while msgpack.unpackb(send(grant))[client.REPLY_RESULT] < LEASE:
             pass
         for (kind, op), frame in pack_samples().items():
             if kind != "request" or OPERATIONS[op].kind == INTERNAL or op in STREAMS:
                 continue
             expected = EXPECTED_ERRORS[op].code if op in EXPECTED_ERRORS else client.STATUS_OK
             responses = list(client.unpack_replies(send(frame) + send_relaxed(frame)))
-            assert [response[client.R_REQUEST_ID] for response in responses] == [REQUEST_ID] * 2
+            assert [response[client.REPLY_REQUEST_ID] for response in responses] == [REQUEST_ID] * 2
             if op == "lease_revoke":
                 # The first request has revoked the lease.
-                assert responses.pop()[client.R_STATUS] == LeaseNotFound.code
+                assert responses.pop()[client.REPLY_STATUS] == LeaseNotFound.code
             if op in NON_IDEMPOTENT:
-                assert responses.pop()[client.R_STATUS] == InvalidArgument.code
+                assert responses.pop()[client.REPLY_STATUS] == InvalidArgument.code
             if op != "snapshot_chunk":  # The node may still be taking its first snapshot.
-                assert {response[client.R_STATUS] for response in responses} == {expected}, (op, responses)
+                assert {response[client.REPLY_STATUS] for response in responses} == {expected}, (op, responses)
 
 
 def test_minimal_client_works_without_authentication(node):
@@ -133,5 +133,5 @@ def test_minimal_client_works_without_authentication(node):
 def test_watch_poll_after_future_revision_waits_for_that_revision(node):
     with req_client(node) as send:
         response = msgpack.unpackb(send(client.pack_request("watch_poll", REQUEST_ID, "", 1_000, 10)))
-        assert response[client.R_REVISION] < 1_000
-        assert response[client.R_RESULT :] == [[], 1_000, False]
+        assert response[client.REPLY_REVISION] < 1_000
+        assert response[client.REPLY_RESULT :] == [[], 1_000, False]

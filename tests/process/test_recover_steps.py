@@ -98,7 +98,7 @@ def test_documented_restore_works_for_service_user(public_dir):
         assert store.get("/k").value == "saved"
 
 
-def test_documented_trial_restore_leaves_cluster_untouched(tmp_path):
+def test_documented_restore_rehearsal_leaves_live_cluster_unchanged(tmp_path):
     live = RealNode(tmp_path / "live", cluster_key_file=tmp_path / "cluster.key")
     trial = TrialNode(tmp_path / "trial-data")
     (tmp_path / "trial.yaml").write_text(trial.config)

@@ -313,7 +313,7 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-def test_released_clients_work_with_current_node(old_release, tmp_path):
+def test_clients_of_older_releases_work_with_current_node(old_release, tmp_path):
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", "python", "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
@@ -328,7 +328,7 @@ def test_released_clients_work_with_current_node(old_release, tmp_path):
         assert "use the version that the other nodes run" in output
 
 
-def test_current_clients_work_with_released_node(old_release, tmp_path):
+def test_current_clients_work_with_node_of_older_release(old_release, tmp_path):
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
@@ -355,7 +355,7 @@ def check_restore_of_leased_key(shell, node):
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
-def test_released_clients_read_watch_and_mirror_every_key(data, load_release, tmp_path):
+def test_clients_of_older_releases_read_watch_and_mirror_every_key(data, load_release, tmp_path):
     """Every record that the store or its commands write is JSON. The data of 0.2.0 has an empty counter mark."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = str(keys.write_admin(tmp_path / "admin.key"))
@@ -433,7 +433,7 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_feature_level_3_waits_for_last_upgraded_node_and_operator(load_release, tmp_path):
+def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(load_release, tmp_path):
     """Before the level rises, all nodes reject what needs it.
 
     Afterwards, release 0.2.0 rejects both the log and the snapshots.

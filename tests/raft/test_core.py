@@ -130,14 +130,14 @@ def test_vote_request_is_ignored_while_leader_is_active():
     assert (core.term, core.vote, core.leader_id) == (6, 3, 0)
 
 
-def test_ack_of_unissued_write_raises_assertion():
+def test_fsync_ack_for_unknown_log_write_raises_assertion():
     """An ack for a write of another boot must not make anything durable."""
     core = sole_leader()
     with pytest.raises(AssertionError):
         core.on_durable(99, 0)
 
 
-def test_ack_before_truncating_write_covers_only_retained_entries():
+def test_late_fsync_ack_does_not_mark_overwritten_entries_durable():
     """The ABA race within one iteration: the old write's ack arrives before the truncating write is issued."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
@@ -216,7 +216,7 @@ def test_log_cache_evicts_only_durable_entries():
     assert log.complete_read(2, (entry(2, 1), entry(3, 9))) == (entry(2, 1),), "a mismatching entry is dropped"
 
 
-def test_membership_follows_appends_and_truncations():
+def test_configuration_applies_on_append_and_reverts_on_truncation():
     """A configuration takes effect on append and is reverted by truncation (cowsql/raft#150)."""
     membership = Membership(((1, pack_configuration(voters((1, 2, 3)))),))
     membership.append(5, voters((2, 3)))
@@ -243,7 +243,7 @@ def test_cluster_time_advances_only_while_leading():
     assert clock.read(9_000) == 1_641
 
 
-def test_new_leader_resumes_from_time_of_newest_leader():
+def test_new_leader_resumes_cluster_time_from_highest_term_leader():
     """A partitioned former leader is ahead of the leader that grants leases, so continuing from its time would expire
     them early.
 

@@ -54,7 +54,7 @@ def test_campaign_delay_after_disconnect_is_random_and_exceeds_heartbeat():
     assert [cluster[node].leader_id for node in (2, 3)] == [1, 1], "the leader may still be alive"
 
 
-def test_repeated_disconnect_keeps_election_timer():
+def test_repeated_disconnect_does_not_reset_election_timer():
     """Every refused connection attempt is reported. If each report drew a new delay, the shortest delay would always
     win.
     """
@@ -67,7 +67,7 @@ def test_repeated_disconnect_keeps_election_timer():
     assert cluster[2].next_tick_at() == tick_at
 
 
-def test_late_leader_message_delays_campaign_until_next_disconnect():
+def test_late_message_from_dead_leader_defers_failover_to_next_disconnect():
     """A message of the leader may be received after the report that its connection is closed."""
     cluster = cluster_with_leader()
     kill(cluster, 1)

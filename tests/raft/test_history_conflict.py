@@ -68,14 +68,14 @@ def test_match_index_from_divergent_log_does_not_advance_commit(new_entry_count)
     assert cluster[2].commit_index == before, "no majority has the new entries"
 
 
-def test_append_below_commit_index_acks_only_its_own_entries():
+def test_reply_to_append_below_commit_index_acks_only_the_sent_entries():
     """The committed entries after them have not been compared with the leader's log yet."""
     cluster = cluster_after_majority_loss(0)
     append = peer.AppendEntries(0, 0, 2, 0, tuple(cluster.world.nodes[2].disk.log[index] for index in (1, 2)))
     assert cluster.inject(1, 2, cluster[2].term, append) == [(cluster[2].term, peer.AppendReply(True, 2, 0, 0, True))]
 
 
-def test_append_in_purged_range_conflicts_only_if_its_term_is_higher():
+def test_append_at_purged_index_raises_history_conflict_only_for_higher_term():
     cluster = cluster_after_majority_loss(0)
     replies = cluster.inject(1, 3, 9, peer.AppendEntries(2, 1, 2, 0, ()))
     assert replies == []

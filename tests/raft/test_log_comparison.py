@@ -67,7 +67,7 @@ def random_purge(rng, up_to, *, keeps_term_starts):
     return purged_index, 0 if keeps_term_starts else rng.randint(0, purged_index)
 
 
-def test_logs_of_one_history_never_conflict():
+def test_logs_with_same_committed_entries_report_no_conflict():
     for seed in range(2_000):
         rng = random.Random(seed)
         terms = rng.sample(range(1, 12), 8)

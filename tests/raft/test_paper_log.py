@@ -411,7 +411,7 @@ def test_read_waits_for_first_commit_of_term():
     assert cluster.read_result(1, 1) == 2
 
 
-def test_read_needs_quorum_of_later_heartbeat_replies():
+def test_read_needs_quorum_of_replies_to_heartbeats_sent_after_it():
     """§8 "exchange heartbeat messages with a majority of the cluster before responding".
 
     Otherwise a deposed leader that has not noticed yet would serve stale reads.

@@ -33,11 +33,11 @@ def test_passive_node_learns_commit_index_but_appends_nothing():
     cluster = cluster_with_leader()
     last = cluster[3].last_index
     restart_as_passive(cluster, 3)
-    assert cluster[3].passive_commit_index == -1, "it has not heard from a leader yet"
+    assert cluster[3].read_only_node_commit_index == -1, "it has not heard from a leader yet"
     cluster.propose(1)
     cluster.run(500)
     assert (cluster[3].last_index, cluster[3].commit_index) == (last, last)
-    assert cluster[3].passive_commit_index == last
+    assert cluster[3].read_only_node_commit_index == last
     assert cluster[1].commit_index == last + 1, "the two others are a quorum"
     assert not cluster.world.nodes[3].disk.pending
 
@@ -82,7 +82,7 @@ def test_passive_node_never_applies_conflicting_log_suffix():
     cluster.run(1_000)
     assert [log_entry.term for log_entry in node.delivered] == [1, 1]
     assert cluster.terms(3) == [1, 1, 2, 2, 2]
-    assert cluster[3].passive_commit_index == -1
+    assert cluster[3].read_only_node_commit_index == -1
 
 
 def test_passive_node_commits_only_entries_known_to_match_leader():
@@ -106,5 +106,5 @@ def test_passive_sole_voter_commits_its_whole_log():
     last = cluster[1].last_index
     node = restart_as_passive(cluster, 1)
     cluster.settle()
-    assert (cluster[1].passive_commit_index, cluster[1].role) == (last, "follower")
+    assert (cluster[1].read_only_node_commit_index, cluster[1].role) == (last, "follower")
     assert node.delivered[-1].index == last

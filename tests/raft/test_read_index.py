@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.raft.leader import MAX_DEFER_MS
+from danube_raft.raft.leader import MAX_SEND_DELAY_MS
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, Configuration
 
@@ -50,7 +50,7 @@ def test_forwarded_read_does_not_confirm_leaders_own_read():
 
 
 @pytest.mark.parametrize(("size", "learner"), [(5, False), (4, False), (3, True)])
-def test_forwarded_read_needs_heartbeats_if_sender_completes_no_quorum(size, learner):
+def test_forwarded_read_needs_heartbeats_if_leader_and_sender_are_no_quorum(size, learner):
     *others, last = voters(range(1, size + 1)).members
     cluster = cluster_with_leader(size, Configuration((*others, last._replace(kind=LEARNER) if learner else last)))
     assert forward_read(cluster, size) is None
@@ -58,7 +58,7 @@ def test_forwarded_read_needs_heartbeats_if_sender_completes_no_quorum(size, lea
     assert cluster.world.nodes[1].read_results[size, 1, 1] == cluster[1].commit_index
 
 
-def test_forwarded_read_skips_heartbeats_only_with_both_joint_majorities():
+def test_forwarded_read_in_joint_consensus_needs_both_majorities():
     cluster = cluster_with_leader(5)
     assert cluster[1].change_membership(voters((1, 2, 3)), 0, cluster.now) is None
     assert forward_read(cluster, 2) is None
@@ -99,7 +99,7 @@ def test_read_forwarded_in_newer_term_does_not_confirm_old_leader(restarts):
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_later_read_index_rounds_are_sent_only_to_a_quorum(size):
+def test_read_index_heartbeats_go_only_to_a_quorum_after_first_round(size):
     cluster = cluster_with_leader(size)
     for counter, peers in (1, size - 1), (2, size // 2), (3, size // 2):
         cluster.read(1, counter)
@@ -118,17 +118,21 @@ def test_unresponsive_read_quorum_member_is_replaced():
     cluster.read(1, 2)
     assert heartbeat_receivers(cluster) == [2]
     cluster.settle()
-    assert (cluster.read_result(1, 2), cluster.now - started_at, heartbeat_receivers(cluster)) == (2, MAX_DEFER_MS, [3])
+    assert (cluster.read_result(1, 2), cluster.now - started_at, heartbeat_receivers(cluster)) == (
+        2,
+        MAX_SEND_DELAY_MS,
+        [3],
+    )
     cluster.read(1, 3)
     assert heartbeat_receivers(cluster) == [3]
 
 
-def test_steady_reads_do_not_delay_read_index_fallback_to_other_peers():
+def test_read_index_retries_with_other_peers_despite_continuous_reads():
     cluster = cluster_with_leader()
     cluster.read(1, 0)
     cluster.settle()
     cluster.down_nodes = {2}
-    for counter in range(1, MAX_DEFER_MS + 2):
+    for counter in range(1, MAX_SEND_DELAY_MS + 2):
         cluster.read(1, counter)
         cluster.world.now += 1
         while cluster.step_once():

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.raft.leader import MAX_DEFER_MS
+from danube_raft.raft.leader import MAX_SEND_DELAY_MS
 from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES
@@ -61,10 +61,10 @@ def test_commit_index_is_sent_at_once_only_to_node_with_waiting_clients():
     while cluster.step_once():
         pass
     assert [cluster[node].commit_index for node in (1, 2, 3)] == [3, 3, 2]
-    assert leader.core.next_tick_at() == cluster.now + MAX_DEFER_MS
+    assert leader.core.next_tick_at() == cluster.now + MAX_SEND_DELAY_MS
     cluster.settle()
     assert cluster[3].commit_index == 3
-    assert leader.core.next_tick_at() > cluster.now + MAX_DEFER_MS
+    assert leader.core.next_tick_at() > cluster.now + MAX_SEND_DELAY_MS
 
 
 def append_sizes_to(cluster, node):
@@ -121,7 +121,7 @@ def test_commit_index_is_not_deferred_for_follower_with_waiting_clients():
     assert cluster[3].commit_index >= 4
 
 
-def test_follower_with_deferred_appends_replaces_slow_follower_in_quorum():
+def test_leader_switches_immediate_appends_from_slow_to_fast_follower():
     """One entry is delayed by 5 ms. After that, the slow follower is the deferred peer."""
     cluster = cluster_with_leader()
     cluster.stalled_disks = {2}
@@ -221,7 +221,7 @@ def test_new_leader_pipelines_after_one_probe_per_peer():
         >= 20
     )
     cluster.settle()
-    assert (cluster[3].commit_index, cluster.now) == (22, before + MAX_DEFER_MS)
+    assert (cluster[3].commit_index, cluster.now) == (22, before + MAX_SEND_DELAY_MS)
 
 
 @pytest.mark.parametrize("lost_message", ["entries", "ack", "commit", "probe"])
@@ -345,7 +345,7 @@ def test_inflight_window_is_limited_in_bytes():
     assert len(message.entries) == 3
 
 
-def test_follower_ignores_entries_above_unacked_write_limit():
+def test_follower_drops_appends_while_too_many_bytes_await_fsync():
     """The follower's memory stays bounded while its disk is slow. It does not reply, and the leader resends."""
     cluster = Cluster(3, unacked_write_max_bytes=200)
     cluster.stalled_disks = {1}
@@ -458,7 +458,7 @@ def test_new_leader_counts_inherited_entries_toward_uncommitted_limit():
     cluster.propose(2, payload)
 
 
-def test_uncommitted_size_follows_truncation_and_commit():
+def test_uncommitted_byte_count_is_updated_on_truncation_and_commit():
     """The count of a follower follows its log."""
     cluster = Cluster(3)
     uncommitted = cluster[1]._state.uncommitted
@@ -511,7 +511,11 @@ def test_new_leader_continues_cluster_time_of_predecessor():
     cluster.propose(1)
     cluster.settle()
     stamp = cluster[1].cluster_time(cluster.now)
-    assert stamp == cluster.world.nodes[2].delivered[-1].stamp_ms + MAX_DEFER_MS == cluster[2].cluster_time(cluster.now)
+    assert (
+        stamp
+        == cluster.world.nodes[2].delivered[-1].stamp_ms + MAX_SEND_DELAY_MS
+        == cluster[2].cluster_time(cluster.now)
+    )
     cluster.down_nodes = {1}
     cluster.world.now += 10_000
     assert cluster[2].cluster_time(cluster.now) == stamp
@@ -545,7 +549,7 @@ def test_simultaneous_start_elects_leader_quickly(size, is_new):
         assert len(cluster.leaders) == 1, "the first leader stays in office"
 
 
-def test_leader_waits_for_peers_only_if_own_write_cannot_commit():
+def test_is_waiting_for_peers_only_while_commit_needs_a_follower_ack():
     cluster = cluster_with_leader()
     cluster.stalled_disks = {1}
     assert not cluster[1].is_waiting_for_peers, "no write is in flight"
@@ -564,7 +568,7 @@ def test_leader_waits_for_peers_only_if_own_write_cannot_commit():
     assert not sole_voter[1].is_waiting_for_peers
 
 
-def test_leader_with_pending_log_read_is_not_waiting_for_peers():
+def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
     """The only other node that is up needs entries which are no longer in memory."""
     cluster = cluster_with_leader(log_cache_bytes=500)
     cluster.isolate(3)

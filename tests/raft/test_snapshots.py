@@ -59,7 +59,7 @@ def build_log(*terms):
 
 
 @pytest.mark.parametrize("purge_index", range(7))
-def test_terms_after_purged_index_stay_known(purge_index):
+def test_log_purge_keeps_terms_of_remaining_entries(purge_index):
     terms = (1, 1, 2, 2, 4, 4)
     raft_log = build_log(*terms)
     raft_log.purge(purge_index)
@@ -82,7 +82,7 @@ def test_purge_evicts_cached_payloads():
     assert raft_log.get(8) is not None
 
 
-def test_reset_log_continues_after_snapshot():
+def test_log_reset_to_snapshot_accepts_entry_at_next_index():
     raft_log = build_log(1, 1, 2)
     raft_log.append(entry(4, 2, b"x"))
     raft_log.reset(9, 5)
@@ -91,7 +91,7 @@ def test_reset_log_continues_after_snapshot():
     assert [log_entry.index for log_entry in raft_log.slice(10, 1_000)] == [10]
 
 
-def test_loaded_snapshot_frees_apply_window_of_delivered_entries():
+def test_entry_delivery_resumes_after_snapshot_covers_unapplied_entries():
     """Entries are delivered before the snapshot that contains them is loaded.
 
     The state machine skips them without reporting them as applied. Their credit must still be returned, or delivery
@@ -268,7 +268,7 @@ def test_empty_node_gets_configuration_from_snapshot():
     assert cluster[3].configuration == cluster[1].configuration
 
 
-def test_snapshot_install_clears_uncommitted_size():
+def test_snapshot_install_resets_uncommitted_byte_count():
     """Dropped entries must not use up the limit for new ones."""
     cluster = Cluster(3, logs={1: [1], 2: [1], 3: [1]})
     node = cluster.world.nodes[1]

@@ -32,7 +32,7 @@ def test_leadership_transfer_skips_pre_vote():
     assert {sent_message.transfer for sent_message in sent if isinstance(sent_message, peer.RequestVote)} == {True}
 
 
-def test_only_transfer_vote_request_deposes_active_leader():
+def test_vote_request_deposes_active_leader_only_with_transfer_flag():
     """Only the flag lets a request through. Otherwise a partitioned node could depose leaders (raft-rs #165)."""
     for is_transfer, role in ((False, "leader"), (True, "follower")):
         cluster = cluster_with_leader()
@@ -177,7 +177,7 @@ def test_duplicate_timeout_now_starts_one_election():
 
 
 @pytest.mark.parametrize("state", ["not loaded", "passive", "learner"])
-def test_ineligible_node_ignores_timeout_now(state):
+def test_node_that_cannot_campaign_ignores_timeout_now(state):
     kind = LEARNER if state == "learner" else VOTER
     members = (Member(1, VOTER, "a", "a"), Member(2, kind, "b", "b"), Member(3, VOTER, "c", "c"))
     cluster = cluster_with_leader(configuration=Configuration(members))
@@ -249,7 +249,7 @@ def test_unreachable_peer_is_not_chosen_as_transfer_target(stopped, expected_lea
     assert cluster[expected_leader].role == "leader"
 
 
-def test_leadership_stays_if_all_nodes_are_low_on_space():
+def test_leadership_is_not_transferred_if_all_nodes_are_low_on_disk_space():
     """A new leader has no disk reports from its peers. If it transferred immediately, leadership could circulate
     forever.
     """

@@ -46,7 +46,9 @@ class Applications:
 
     def __init__(self, settings, make_rng):
         self._make_rng = make_rng
-        self._first_client_by_client = _group_clients(make_rng("programs"), settings.clients, settings.watchers)
+        self._application_number_by_client = _assign_clients_to_applications(
+            make_rng("programs"), settings.clients, settings.watchers
+        )
         self._applications_by_number = {}
 
     @property
@@ -54,7 +56,7 @@ class Applications:
         return list(self._applications_by_number.values())
 
     def for_client(self, client):
-        application_number = self._first_client_by_client.get(client, min(client, FIRST_CONCURRENT_TASK_NUMBER))
+        application_number = self._application_number_by_client.get(client, min(client, FIRST_CONCURRENT_TASK_NUMBER))
         if application_number not in self._applications_by_number:
             self._applications_by_number[application_number] = Application(
                 self._make_rng(f"client {application_number}")
@@ -67,15 +69,18 @@ class Applications:
         return sum(application.concurrent_write_count for application in self._applications_by_number.values())
 
 
-def _group_clients(rng, client_count, watcher_count):
+def _assign_clients_to_applications(rng, client_count, watcher_count):
     """Map each client to the first client of its application. Empty if every client is its own application."""
     if rng.random() >= SHARED_SESSION_CHANCE:
         return {}
-    first_client_numbers = []
-    while len(first_client_numbers) < client_count:
-        first_client_numbers += [len(first_client_numbers)] * rng.choice(CLIENTS_PER_APPLICATION)
-    first_client_numbers = first_client_numbers[:client_count]
+    application_numbers = []
+    while len(application_numbers) < client_count:
+        application_numbers += [len(application_numbers)] * rng.choice(CLIENTS_PER_APPLICATION)
+    application_numbers = application_numbers[:client_count]
     return {
-        **dict(enumerate(first_client_numbers)),
-        **{FIRST_WATCHER_NUMBER + index: first_client_numbers[index % client_count] for index in range(watcher_count)},
+        **dict(enumerate(application_numbers)),
+        **{
+            FIRST_WATCHER_NUMBER + watcher_index: application_numbers[watcher_index % client_count]
+            for watcher_index in range(watcher_count)
+        },
     }

@@ -37,10 +37,10 @@ LARGE_DELETE_KEY_COUNT_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
 MIRROR_PREFIXES = ("/k/", "/", ASYNC_STORE_PREFIX)
 """The prefixes that a mirror may cover."""
 TTL_RANGE_MS = (300, 3_000)
-MEAN_PAUSE_S = 0.2
+MEAN_THINK_TIME_S = 0.2
 FINAL_MIRROR_POLL_COUNT, POLL_INTERVAL_S = 100, 0.05
 """The number of final comparisons of a mirror with its change reports, and the pause between them."""
-ABANDON_TIMEOUT_S = 60
+CANCELLATION_TIMEOUT_S = 60
 """An upper bound on the time until any request of this workload times out, or any lease expires."""
 
 
@@ -49,27 +49,27 @@ class MirrorHistory:
         self.prefix = prefix
         self.samples = []
         """(revision, {key: mod_revision}) of the mirror at each sampled moment."""
-        self.reported_contents = {}
+        self.contents_from_events = {}
         """{key: mod_revision}, as reconstructed from the mirror's change reports."""
-        self.reported_revision = 0
+        self.last_event_revision = 0
         """The last revision that the mirror has reported."""
 
     def on_change(self, events):
         """Check and record a change report of the mirror. The first report may be empty."""
         for event in events:
             previous_revision = None if event.previous is None else event.previous.mod_revision
-            if self.reported_contents.pop(event.key, None) != previous_revision:
+            if self.contents_from_events.pop(event.key, None) != previous_revision:
                 raise Violation(f"a mirror reported the wrong previous record for {event}")
             if event.kind == "put":
-                self.reported_contents[event.key] = event.revision
+                self.contents_from_events[event.key] = event.revision
         revision = max([event.revision for event in events], default=1)
-        if revision <= self.reported_revision:
-            raise Violation(f"a mirror has reported revision {revision} after {self.reported_revision}")
-        self.reported_revision = revision
+        if revision <= self.last_event_revision:
+            raise Violation(f"a mirror has reported revision {revision} after {self.last_event_revision}")
+        self.last_event_revision = revision
 
-    def is_fully_reported(self):
+    def do_events_match_last_sample(self):
         """Whether the change reports add up to the last sample."""
-        return self.reported_contents == self.samples[-1][1]
+        return self.contents_from_events == self.samples[-1][1]
 
     def sample(self, mirror):
         """Record the mirror's current revision and contents."""
@@ -78,22 +78,22 @@ class MirrorHistory:
 
 
 class AsyncStoreApplication:
-    def __init__(self, host, endpoints, schedule, connections, rng, lock_holders):
+    def __init__(self, host, endpoints, scheduler, connections, rng, lock_holders):
         self.counts = Counter()
         self.mirror_histories = []
         self.running = True
         self._host = host
         self._rng = rng
         self._lock_holders = lock_holders
-        self._loop = VirtualLoop(schedule)
+        self._loop = VirtualLoop(scheduler)
         self._store = AsyncMetadataStore(endpoints, timeout_ms=rng.choice((1_000, 5_000)), key_file="")
-        pool = self._store._pool
-        pool.session = ClientSession(rng=rng)
-        pool.channel.context.term()
-        pool.channel.context = StubContext()
-        pool.channel.connect = partial(SimulatedLink, connections, host, self._loop)
+        connection_pool = self._store._pool
+        connection_pool.session = ClientSession(rng=rng)
+        connection_pool.channel.context.term()
+        connection_pool.channel.context = StubContext()
+        connection_pool.channel.connect = partial(SimulatedLink, connections, host, self._loop)
         # The garbage collector runs at arbitrary times, so it must not schedule anything in the simulation.
-        pool.channel.abandon = lambda: False
+        connection_pool.channel.abandon = lambda: False
         self._task = None
 
     def abandon(self, schedule):
@@ -124,13 +124,13 @@ class AsyncStoreApplication:
                     await self._run_with_mirror()
 
     async def _run_with_mirror(self):
-        history = MirrorHistory(self._rng.choice(MIRROR_PREFIXES))
-        self.mirror_histories.append(history)
-        async with self._store.mirror(history.prefix, on_change=history.on_change) as mirror:
+        mirror_history = MirrorHistory(self._rng.choice(MIRROR_PREFIXES))
+        self.mirror_histories.append(mirror_history)
+        async with self._store.mirror(mirror_history.prefix, on_change=mirror_history.on_change) as mirror:
             self.counts["mirrors"] += 1
             while self.running:
-                history.sample(mirror)
-                await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_PAUSE_S))
+                mirror_history.sample(mirror)
+                await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_THINK_TIME_S))
                 with suppress(errors.DanubeRaftError):
                     await self._rng.choice(
                         (
@@ -143,9 +143,9 @@ class AsyncStoreApplication:
                 if mirror.state is State.LOST:
                     raise Violation(f"a mirror failed: {mirror._contents.error}")
                 self.counts["mirrors_suspended"] += mirror.state is State.SUSPENDED
-            await self._check_final_mirror(mirror, history)
+            await self._check_final_mirror(mirror, mirror_history)
 
-    async def _check_final_mirror(self, mirror, history):
+    async def _check_final_mirror(self, mirror, mirror_history):
         """Check that the mirror reaches the final revision, and that it has reported all of its contents."""
         while not self.counts["mirrors_complete"]:
             # A node with a small queue may reject the read as overloaded.
@@ -154,11 +154,13 @@ class AsyncStoreApplication:
                 self.counts["mirrors_complete"] += 1
         for _ in range(FINAL_MIRROR_POLL_COUNT):
             # A report slightly lags its revision, and other clients may still be writing.
-            history.sample(mirror)
-            if history.is_fully_reported():
+            mirror_history.sample(mirror)
+            if mirror_history.do_events_match_last_sample():
                 return
             await self._loop.sleep_virtual_time(POLL_INTERVAL_S)
-        raise Violation(f"a mirror reported {history.reported_contents} but contains {history.samples[-1][1]}")
+        raise Violation(
+            f"a mirror reported {mirror_history.contents_from_events} but contains {mirror_history.samples[-1][1]}"
+        )
 
     async def _write_and_await_mirror(self, mirror):
         """Write a key, and check that the mirror contains it after `wait`."""
@@ -186,7 +188,7 @@ class AsyncStoreApplication:
             key_count = self._rng.randrange(*LARGE_DELETE_KEY_COUNT_RANGE)
             for key_number in range(key_count):
                 await self._store.put(f"{prefix}{key_number}", key_number)
-            await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_PAUSE_S))
+            await self._loop.sleep_virtual_time(self._rng.expovariate(1 / MEAN_THINK_TIME_S))
             deleted_count = await self._store.delete_prefix(prefix)
             if deleted_count != key_count:
                 raise Violation(f"{deleted_count} of {key_count} keys below {prefix} were deleted")
@@ -200,15 +202,15 @@ class AsyncStoreApplication:
         try:
             if self._rng.random() < 0.5:
                 async with lock:
-                    await self._use_lock(name, lock)
+                    await self._write_while_holding_lock(name, lock)
             else:
                 # With `open`, losing the lock does not cancel the task. Only its fenced writes fail.
                 async with aclosing(await lock.open()):
-                    await self._use_lock(name, lock)
+                    await self._write_while_holding_lock(name, lock)
         except errors.LeaseNotFound:
             self.counts["store_locks_lost"] += 1
 
-    async def _use_lock(self, name, lock):
+    async def _write_while_holding_lock(self, name, lock):
         self._check_mutual_exclusion(name, lock)
         self.counts["store_locks_acquired"] += 1
         for _ in range(self._rng.randrange(5)):
@@ -216,13 +218,13 @@ class AsyncStoreApplication:
                 # The next request is created now, but is sent only when the application resumes.
                 self._loop.pause_for(self._rng.randrange(3 * lock.ttl_ms) * MS)
                 self.counts["lock_holders_paused"] += 1
-            await self._write_fenced(name, lock)
+            await self._write_with_fencing_token(name, lock)
             await self._loop.sleep_virtual_time(self._rng.random() * lock.ttl_ms / 1_000)
 
-    async def _write_fenced(self, name, lock):
-        outcome = await self._store.txn(when(lock.fence).then(Key(FENCED_PREFIX + name).put(lock.token)))
-        self.counts["store_writes_fenced_off"] += not outcome
-        if not outcome and self._lock_holders.get(name) is lock and lock.state is State.CONNECTED:
+    async def _write_with_fencing_token(self, name, lock):
+        txn_result = await self._store.txn(when(lock.fence).then(Key(FENCED_PREFIX + name).put(lock.token)))
+        self.counts["store_writes_fenced_off"] += not txn_result
+        if not txn_result and self._lock_holders.get(name) is lock and lock.state is State.CONNECTED:
             raise Violation(f"{lock.key} is gone, but its owner still considers the lock held")
 
     def _check_mutual_exclusion(self, name, lock):
@@ -233,14 +235,14 @@ class AsyncStoreApplication:
 
 
 class AsyncStoreWorkload:
-    def __init__(self, application_count, host_count, endpoints, schedule, connections, make_rng):
-        self._schedule = schedule
+    def __init__(self, application_count, host_count, endpoints, scheduler, connections, make_rng):
+        self._schedule = scheduler
         lock_holders = {}
         self.applications = [
             AsyncStoreApplication(
                 application_number % host_count,
                 endpoints,
-                schedule,
+                scheduler,
                 connections,
                 make_rng(f"keeper {application_number}"),
                 lock_holders,
@@ -267,7 +269,7 @@ class AsyncStoreWorkload:
             monkeypatch.setattr(link, "time", VirtualTimeModule(schedule))
             for application in self.applications:
                 application.abandon(schedule)
-            schedule.run_until(schedule.now + ABANDON_TIMEOUT_S * SECOND)
+            schedule.run_until(schedule.now + CANCELLATION_TIMEOUT_S * SECOND)
 
     @property
     def counts(self):

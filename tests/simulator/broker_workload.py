@@ -22,7 +22,7 @@ BROKER_PREFIX = "/shared/"
 """The prefix of all keys that the brokers write."""
 TOPICS_PREFIX = f"{BROKER_PREFIX}topics/"
 SHARED_COUNT_KEY = f"{BROKER_PREFIX}count"
-LEASED_PREFIX = f"{BROKER_PREFIX}held/"
+LEASED_KEYS_PREFIX = f"{BROKER_PREFIX}held/"
 LOCKS_PREFIX = f"{BROKER_PREFIX}locks/"
 FENCED_PREFIX = f"{BROKER_PREFIX}fenced/"
 """The prefix of the keys that the locks protect. Each value starts with its writer's fencing token."""
@@ -32,7 +32,7 @@ TOPIC_AND_LOCK_NAMES = ("a", "b")
 """Each name is used for one topic and one lock."""
 KEYS_PER_LEASE = 3
 """The number of keys that a broker attaches to its lease, apart from lock queue keys."""
-MEAN_PAUSE_US = 100 * MS
+MEAN_THINK_TIME_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
 
 
@@ -41,7 +41,7 @@ class Broker:
         self.client = client
         self.owner_key_by_topic = {}
         """By topic: the last known owner key."""
-        self.last_read_count_value = b""
+        self.cached_shared_count = b""
         """The last known value of `SHARED_COUNT_KEY`. Empty if the key did not exist."""
         self.lease = 0
         self.ttl_ms = 0
@@ -50,9 +50,9 @@ class Broker:
 
 
 class BrokerWorkload:
-    def __init__(self, schedule, rng, clients):
+    def __init__(self, scheduler, rng, clients):
         self.counts = Counter()
-        self._schedule = schedule
+        self._schedule = scheduler
         self._rng = rng
         self._brokers = {client.number: Broker(client) for client in clients}
         self._write_count = 0
@@ -86,19 +86,19 @@ class BrokerWorkload:
         self._schedule_next_request(broker, pause_ms)
 
     def _schedule_next_request(self, broker, pause_ms=0):
-        delay_us = pause_ms * MS + round(self._rng.expovariate(1 / MEAN_PAUSE_US))
+        delay_us = pause_ms * MS + round(self._rng.expovariate(1 / MEAN_THINK_TIME_US))
         self._schedule.after(delay_us, self._send_next_request, broker)
 
     def _send_next_request(self, broker):
         if not self._running or broker.client.is_busy:
             return
         if broker.held_lock is not None and self._rng.random() < 0.5:
-            self._use_lock(broker, *broker.held_lock)
+            self._write_fenced_or_release_lock(broker, *broker.held_lock)
         elif not broker.lease:
             broker.ttl_ms = self._rng.randrange(*TTL_RANGE_MS)
             self._send(broker, "lease_grant", broker.ttl_ms)
         else:
-            actions = (
+            request_senders = (
                 self._move_topic,
                 self._increment_shared_count,
                 self._put_leased_key,
@@ -106,7 +106,7 @@ class BrokerWorkload:
                 self._request_lock,
                 self._revoke_lease,
             )
-            self._rng.choices(actions, (25, 15, 20, 25, 12, 3))[0](broker)
+            self._rng.choices(request_senders, (25, 15, 20, 25, 12, 3))[0](broker)
 
     def _send(self, broker, op, *arguments):
         broker.client.invoke(op, arguments, None, self._rng.choice((300, 1_000, 5_000)))
@@ -119,24 +119,24 @@ class BrokerWorkload:
 
     def _move_topic(self, broker):
         """Move a topic to a random owner, or create it. If the known owner is outdated, read the current owner."""
-        topic = f"{TOPICS_PREFIX}{self._rng.choice(TOPIC_AND_LOCK_NAMES)}/"
-        new_owner_key = f"{topic}{self._rng.choice(list(self._brokers))}"
-        owner = broker.owner_key_by_topic.get(topic)
-        if owner == new_owner_key:
+        topic_prefix = f"{TOPICS_PREFIX}{self._rng.choice(TOPIC_AND_LOCK_NAMES)}/"
+        new_owner_key = f"{topic_prefix}{self._rng.choice(list(self._brokers))}"
+        current_owner_key = broker.owner_key_by_topic.get(topic_prefix)
+        if current_owner_key == new_owner_key:
             self._increment_shared_count(broker)
             return
-        condition = ("empty", topic, True) if owner is None else ("exists", owner, True)
-        delete_steps = () if owner is None else (("delete", owner),)
+        condition = ("empty", topic_prefix, True) if current_owner_key is None else ("exists", current_owner_key, True)
+        delete_steps = () if current_owner_key is None else (("delete", current_owner_key),)
         then_steps = (
             ("put", new_owner_key, self._unique_value(broker)),
             *delete_steps,
             ("allocate_id", TOPIC_MOVES_COUNTER, 1),
-            ("range", topic),
+            ("range", topic_prefix),
         )
-        self._send(broker, "txn", (condition,), then_steps, (("range", topic),))
+        self._send(broker, "txn", (condition,), then_steps, (("range", topic_prefix),))
 
     def _increment_shared_count(self, broker):
-        previous_value = broker.last_read_count_value
+        previous_value = broker.cached_shared_count
         condition = (
             ("value", SHARED_COUNT_KEY, previous_value) if previous_value else ("exists", SHARED_COUNT_KEY, False)
         )
@@ -145,16 +145,16 @@ class BrokerWorkload:
         self._send(broker, "txn", (condition,), (put_step, ("get", SHARED_COUNT_KEY)), (("get", SHARED_COUNT_KEY),))
 
     def _on_txn_result(self, broker, operation):
-        succeeded, results = operation.result
+        succeeded, step_results = operation.result
         steps = operation.args[1 if succeeded else 2]
         self.counts["transactions_succeeded" if succeeded else "transactions_failed"] += 1
-        last_step, result = steps[-1], results[-1]
+        last_step, result = steps[-1], step_results[-1]
         if last_step[0] == "range":
             broker.owner_key_by_topic = (
                 {**broker.owner_key_by_topic, last_step[1]: result[0][0][0]} if result[0] else broker.owner_key_by_topic
             )
         elif last_step[1] == SHARED_COUNT_KEY:
-            broker.last_read_count_value = b"" if result[0] is None else result[0][1]
+            broker.cached_shared_count = b"" if result[0] is None else result[0][1]
         else:
             self.counts["fenced_writes" if succeeded else "fenced_off"] += 1
 
@@ -164,7 +164,7 @@ class BrokerWorkload:
         broker.lease = operation.result[0]
 
     def _put_leased_key(self, broker):
-        key = f"{LEASED_PREFIX}{broker.client.number}/{self._rng.randrange(KEYS_PER_LEASE)}"
+        key = f"{LEASED_KEYS_PREFIX}{broker.client.number}/{self._rng.randrange(KEYS_PER_LEASE)}"
         self._send(broker, "put", key, self._unique_value(broker), False, broker.lease)
 
     def _keep_alive(self, broker):
@@ -208,7 +208,7 @@ class BrokerWorkload:
             self.counts["locks_held"] += 1
             broker.held_lock = (name, f"{name}/{lease}", fencing_token)
 
-    def _use_lock(self, broker, name, queue_key, fencing_token):
+    def _write_fenced_or_release_lock(self, broker, name, queue_key, fencing_token):
         """Write the key that the lock protects, or release the lock."""
         if self._rng.random() < 0.3:
             broker.held_lock = None

@@ -8,7 +8,7 @@ unreachable endpoint, passes on every reply, and waits as long as the call speci
 from danube_raft import errors
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.wire.client import R_REVISION, R_STATUS, SESSION, unpack_replies
+from danube_raft.wire.client import REPLY_REVISION, REPLY_STATUS, SESSION, unpack_replies
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
 
@@ -19,19 +19,19 @@ RECONNECT_INTERVAL_US = 20 * MS
 class Client:
     """One client of the store.
 
-    `transmit(client, endpoint, body)` sends a request, and returns False if there is no connection. `on_complete`
+    `send_request(client, endpoint, body)` sends a request, and returns False if there is no connection. `on_complete`
     receives each completed operation.
     """
 
-    def __init__(self, number, endpoints, schedule, application, transmit, on_complete):
+    def __init__(self, number, endpoints, scheduler, application, send_request, on_complete):
         self.number = number
         self.application = application
         self.operations = []
         self.overloaded_count = 0
         """The number of `Overloaded` responses. Most of those requests succeed on a retry."""
         self._endpoints = Endpoints(endpoints)
-        self._schedule = schedule
-        self._transmit = transmit
+        self._schedule = scheduler
+        self._send_request = send_request
         self._on_complete = on_complete
         self._call = None
         self._timer_generation = 0
@@ -67,7 +67,7 @@ class Client:
         )
         if self._call.is_write:
             self.application.on_write_started()
-        self._advance_call(self._timer_generation)
+        self._send_next_attempt_or_wait(self._timer_generation)
 
     def list_prefix(self, prefix, limit, consistency, timeout_ms, reverse=False):
         """Request the first page of the records under `prefix`, with at most `limit` records."""
@@ -79,9 +79,9 @@ class Client:
         Like the real store, it uses a session read whatever the first page's consistency level, so that a lagging node
         waits.
         """
-        page = self.operations[-1]
-        prefix, limit, *_, reverse = page.args
-        _, continue_token, revision = page.result[:3]
+        previous_page_operation = self.operations[-1]
+        prefix, limit, *_, reverse = previous_page_operation.args
+        _, continue_token, revision = previous_page_operation.result[:3]
         if continue_token is not None:
             self.invoke("range", (prefix, limit, continue_token, revision, False, False, reverse), SESSION, timeout_ms)
         return continue_token is not None
@@ -95,7 +95,7 @@ class Client:
         """Handle a reply that node `node_id` sent at virtual time `sent_at`."""
         call = self._call
         for reply in unpack_replies(body):
-            self.overloaded_count += reply[R_STATUS] == errors.Overloaded.code
+            self.overloaded_count += reply[REPLY_STATUS] == errors.Overloaded.code
             if call is None or call is not self._call:
                 return
             try:
@@ -104,7 +104,7 @@ class Client:
                 self._fail(error)
                 return
             if call.result is not None:
-                self.application.observe_revision(reply[R_REVISION])
+                self.application.observe_revision(reply[REPLY_REVISION])
                 self.operations[-1].node_id, self.operations[-1].responded_at = node_id, sent_at
                 self._complete(OK, call.result, call.revision)
                 return
@@ -119,9 +119,9 @@ class Client:
     def _schedule_wakeup(self, call):
         self._timer_generation += 1
         wake_at = max(round(call.wait_until * MS) + 1, self._schedule.now)
-        self._schedule.at(wake_at, self._advance_call, self._timer_generation)
+        self._schedule.at(wake_at, self._send_next_attempt_or_wait, self._timer_generation)
 
-    def _advance_call(self, timer_generation):
+    def _send_next_attempt_or_wait(self, timer_generation):
         call = self._call
         if call is None or timer_generation != self._timer_generation:
             return
@@ -139,13 +139,13 @@ class Client:
         call = self._call
         if call is None or timer_generation != self._timer_generation:
             return
-        if self._transmit(self.number, attempt.endpoint, attempt.body):
+        if self._send_request(self.number, attempt.endpoint, attempt.body):
             self.operations[-1].attempts += 1
             call.on_sent(self._now_ms())
             self._schedule_wakeup(call)
         elif self._now_ms() >= attempt.connect_deadline:
             call.on_unreachable(attempt.endpoint, self._now_ms())
-            self._advance_call(timer_generation)
+            self._send_next_attempt_or_wait(timer_generation)
         else:
             self._schedule.after(RECONNECT_INTERVAL_US, self._send_attempt, timer_generation, attempt)
 

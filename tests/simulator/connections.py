@@ -46,7 +46,7 @@ class Route:
         return self.is_black_hole or self._host_and_node in self._partitioned_pairs
 
 
-class _Direction:
+class _OneWayChannel:
     """One direction of a connection. Calls `on_timeout` if a partition blocks data beyond `partition_timeout_us`."""
 
     def __init__(self, connections, route, deliver, on_timeout):
@@ -69,23 +69,23 @@ class _Direction:
             connections.schedule.at(self._last_arrival_at, self._deliver_due_messages)
 
     def _deliver_due_messages(self):
-        schedule = self._connections.schedule
+        scheduler = self._connections.schedule
         if self._route.is_cut and self.in_flight:
             self._connections.counts["watch_frames_delayed"] += 1
             if self._blocked_since is None:
-                self._blocked_since = schedule.now
-            if schedule.now - self._blocked_since > self._connections.partition_timeout_us:
+                self._blocked_since = scheduler.now
+            if scheduler.now - self._blocked_since > self._connections.partition_timeout_us:
                 self._is_delivery_scheduled = False
                 self._on_timeout()
             else:
-                schedule.after(RETRANSMIT_INTERVAL_US, self._deliver_due_messages)
+                scheduler.after(RETRANSMIT_INTERVAL_US, self._deliver_due_messages)
             return
         self._blocked_since = None
-        while self.in_flight and self.in_flight[0][0] <= schedule.now:
+        while self.in_flight and self.in_flight[0][0] <= scheduler.now:
             self._deliver(self.in_flight.popleft()[1])
         self._is_delivery_scheduled = bool(self.in_flight)
         if self.in_flight:
-            schedule.at(self.in_flight[0][0], self._deliver_due_messages)
+            scheduler.at(self.in_flight[0][0], self._deliver_due_messages)
 
 
 class Connection:
@@ -109,8 +109,12 @@ class Connection:
         """Whether the node's next send would fail."""
         self._is_node_notified_of_close = False
         """Whether a send has failed, which reports the disconnect to the node."""
-        self._to_node = _Direction(connections, route, self._arrive_at_node, self._time_out)
-        self._to_client = _Direction(connections, route, self._arrive_at_client, self._time_out)
+        self._client_to_node_channel = _OneWayChannel(
+            connections, route, self._deliver_to_node, self._drop_on_partition_timeout
+        )
+        self._node_to_client_channel = _OneWayChannel(
+            connections, route, self._deliver_to_client, self._drop_on_partition_timeout
+        )
         connections.schedule.after(2 * connections.draw_latency_us(), self._try_handshake)
 
     @property
@@ -127,7 +131,7 @@ class Connection:
         """Send a message to the node. Returns False if there is no connection."""
         if not self.connected or self.lost or self._closed:
             return False
-        self._to_node.send(body)
+        self._client_to_node_channel.send(body)
         return True
 
     def close(self):
@@ -140,7 +144,7 @@ class Connection:
     def _send_fin(self):
         if self._is_node_end_closed or self._route.is_black_hole:
             return
-        if self._route.is_cut or self._to_node.in_flight:
+        if self._route.is_cut or self._client_to_node_channel.in_flight:
             # Retry the FIN. If it never arrives, the node's own sends time out instead.
             self._connections.schedule.after(RETRANSMIT_INTERVAL_US, self._send_fin)
         else:
@@ -167,7 +171,7 @@ class Connection:
     # ---------------------------------------------------------------- the node's end
 
     @property
-    def is_open_on_node(self):
+    def is_open_on_server_side(self):
         """Whether the node still considers the connection open."""
         return self.connected and not self._is_node_notified_of_close
 
@@ -177,28 +181,28 @@ class Connection:
             self._is_node_notified_of_close = True
             self._connections.counts["watchers_disconnected"] += 1
             return ClientDisconnected(self.envelope[0])
-        if len(self._to_client.in_flight) + len(self.inbox) >= self._connections.queue_max_messages:
+        if len(self._node_to_client_channel.in_flight) + len(self.inbox) >= self._connections.queue_max_messages:
             self._connections.counts["watcher_queues_full"] += 1
             return ClientQueueFull(self.envelope[0])
-        self._to_client.send(body)
+        self._node_to_client_channel.send(body)
         return None
 
     def _close_node_end(self):
         """Make all further sends of the node fail."""
         self._is_node_end_closed = True
-        self._to_node.in_flight.clear()
+        self._client_to_node_channel.in_flight.clear()
 
-    def _time_out(self):
+    def _drop_on_partition_timeout(self):
         """Drop the connection, because a partition has lasted too long."""
         self._connections.counts["watch_connections_timed_out"] += 1
         self._close_node_end()
-        self._to_client.in_flight.clear()
+        self._node_to_client_channel.in_flight.clear()
 
     def on_node_stopped(self, deliver_in_flight):
         """Close the connection of a stopped node. Its messages in flight are lost unless `deliver_in_flight` is set."""
         self._close_node_end()
         if not deliver_in_flight:
-            self._to_client.in_flight.clear()
+            self._node_to_client_channel.in_flight.clear()
         self._connections.schedule.after(
             self._connections.draw_close_notification_delay_us(), self._notify_client_of_close
         )
@@ -206,20 +210,20 @@ class Connection:
     def _notify_client_of_close(self):
         if self._closed or self._route.is_black_hole:
             return
-        if self._route.is_cut or self._to_client.in_flight:
+        if self._route.is_cut or self._node_to_client_channel.in_flight:
             self._connections.schedule.after(RETRANSMIT_INTERVAL_US, self._notify_client_of_close)
         else:
             self.lost = True
             self._wake_client()
 
-    def _arrive_at_node(self, body):
+    def _deliver_to_node(self, body):
         if self._is_node_end_closed:
             # The node has dropped the connection, so it resets a client that sends after a long partition.
             self._notify_client_of_close()
         else:
             self._node.receive_from_client(self.envelope, body)
 
-    def _arrive_at_client(self, body):
+    def _deliver_to_client(self, body):
         if not self._closed:
             self.inbox.append(body)
             self._wake_client()
@@ -238,7 +242,7 @@ class Connections:
         """By client address: the node that currently listens there."""
         self.partitioned_pairs = partitioned_pairs
         self._rng = rng
-        self._by_identity = {}
+        self._connection_by_identity = {}
         self._connection_count = 0
 
     def heal(self):
@@ -259,10 +263,11 @@ class Connections:
             return None
         return self._rng.randrange(5 * SECOND)
 
-    def count_open_on_node(self, node_id):
+    def count_open_node_connections(self, node_id):
         """Return the number of connections that the node still considers open."""
         return sum(
-            connection.node_id == node_id and connection.is_open_on_node for connection in self._by_identity.values()
+            connection.node_id == node_id and connection.is_open_on_server_side
+            for connection in self._connection_by_identity.values()
         )
 
     def open(self, client_host, endpoint, wake_client):
@@ -270,16 +275,16 @@ class Connections:
         self._connection_count += 1
         identity = b"connection-%d" % self._connection_count
         connection = Connection(self, identity, client_host, endpoint, wake_client)
-        self._by_identity[identity] = connection
+        self._connection_by_identity[identity] = connection
         return connection
 
     def send_to_client(self, envelope, body):
         """Send a node's message over the connection in `envelope`. Returns the send failure, or None."""
-        return self._by_identity[envelope[0]].send_to_client(body)
+        return self._connection_by_identity[envelope[0]].send_to_client(body)
 
     def on_node_stopped(self, node_id):
-        for identity, connection in list(self._by_identity.items()):
+        for identity, connection in list(self._connection_by_identity.items()):
             if connection.node_id == node_id and connection.connected:
                 connection.on_node_stopped(deliver_in_flight=self._rng.random() < 0.5)
                 # A restarted node has no record of the connection.
-                del self._by_identity[identity]
+                del self._connection_by_identity[identity]

@@ -10,7 +10,7 @@ def state_digest(machine):
     differently (see `kv/snapshot.py`).
     """
     history, sessions, leases = machine.history, machine.sessions, machine.leases
-    parts = (
+    state_components = (
         (
             machine.applied_index,
             machine.applied_term,
@@ -34,4 +34,4 @@ def state_digest(machine):
         ],
         sessions.cached_bytes,
     )
-    return blake2b(repr(parts).encode(), digest_size=16).hexdigest()
+    return blake2b(repr(state_components).encode(), digest_size=16).hexdigest()

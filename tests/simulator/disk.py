@@ -81,7 +81,7 @@ class Disk(MemoryLog):
         self.directory.on_open = self._protect_last_usable_snapshot
         self._rng = rng
         self.on_durable = on_durable
-        self._pending_changes = []
+        self._unsynced_changes = []
         """The changes that are not durable yet, in order. None stands for a write of the mark."""
         self._silently_corrupted_snapshots = set()
         """The names of the snapshots that were corrupted while the node was running, without its knowledge."""
@@ -91,19 +91,19 @@ class Disk(MemoryLog):
         self._mean_sync_us = rng.choice((100, 300, 1_000, 5 * MS))
         self.max_extra_sync_us = 0
         """The maximum random delay that is added to each fsync while the disk is slow."""
-        self.hangs_until = 0
+        self.sync_hangs_until = 0
         self.low_space_until = 0
         """The virtual time until which the disk reports almost no free space."""
         self.disk_full_generation = 0
         """The number of disk-full faults since the disk last had free space. 0 means that it is not full."""
-        self.busy_until = 0
+        self.sync_completes_at = 0
         """The virtual time at which the last fsync completes."""
         self.slow_sync_count = 0
         self.counts = Counter()
         """Counts the effects of disk faults, such as crashes that lost or kept unsynced writes."""
         self._is_sync_hung = False
-        self._is_failure_armed = self._has_injected_failure = False
-        self._snapshot_failures_at_boot = 0
+        self._is_write_failure_armed = self._has_injected_failure = False
+        self._snapshot_failure_count_at_boot = 0
 
     # ---------------------------------------------------------------- fault injection
 
@@ -113,50 +113,50 @@ class Disk(MemoryLog):
             extra_us = self._rng.randrange(self.max_extra_sync_us)
             self.counts["syncs_slowed"] += extra_us > MS
             duration_us += extra_us
-        duration_us += max(0, self.hangs_until - now)
-        self._is_sync_hung = self.hangs_until > now
+        duration_us += max(0, self.sync_hangs_until - now)
+        self._is_sync_hung = self.sync_hangs_until > now
         self.slow_sync_count += duration_us > 20 * MS
-        self.busy_until = now + duration_us
+        self.sync_completes_at = now + duration_us
         return duration_us
 
     def finish_sync(self):
         self.counts["syncs_hung"] += self._is_sync_hung
         self.database.sync()
         self.mark.directory.finish_sync()
-        self._report_durable_changes(len(self._pending_changes))
+        self._report_durable_changes(len(self._unsynced_changes))
         self.acknowledged_hard_state = self._durable_hard_state
 
     def crash(self):
         """Lose a random suffix of the unsynced changes, as in a power failure, or none, as in a process crash."""
-        pending_count, unsynced_count = len(self._pending_changes), self.database.unsynced
+        pending_count, unsynced_count = len(self._unsynced_changes), self.database.unsynced
         assert unsynced_count == self.unsynced, "the disk has an untracked unsynced change"
         surviving_count = pending_count if self._rng.random() < 0.3 else self._rng.randint(0, pending_count)
-        surviving_log_changes = sum(change is not None for change in self._pending_changes[:surviving_count])
+        surviving_log_change_count = sum(change is not None for change in self._unsynced_changes[:surviving_count])
         is_mark_torn = (
-            self._pending_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
+            self._unsynced_changes[surviving_count : surviving_count + 1] == [None] and self._rng.random() < 0.9
         )
-        self.database.crash(surviving_log_changes)
+        self.database.crash(surviving_log_change_count)
         self._refresh_log_bounds()
-        self.mark.directory.discard_unsynced(surviving_count - surviving_log_changes, torn=is_mark_torn)
+        self.mark.directory.discard_unsynced(surviving_count - surviving_log_change_count, torn=is_mark_torn)
         self.mark.close()
-        self.counts["unsynced_kept"] += surviving_log_changes > 0
-        self.counts["unsynced_lost"] += surviving_log_changes < unsynced_count
-        self.counts["unsynced_torn"] += 0 < surviving_log_changes < unsynced_count
+        self.counts["unsynced_kept"] += surviving_log_change_count > 0
+        self.counts["unsynced_lost"] += surviving_log_change_count < unsynced_count
+        self.counts["unsynced_torn"] += 0 < surviving_log_change_count < unsynced_count
         self.counts["mark_torn"] += is_mark_torn
         self._report_durable_changes(surviving_count)
-        self._pending_changes.clear()
+        self._unsynced_changes.clear()
         self.directory.crash(self._rng)
         self._silently_corrupted_snapshots.clear()
-        self.busy_until = 0
+        self.sync_completes_at = 0
 
     @property
     def unsynced(self):
         """The number of log changes that are not durable yet."""
-        return sum(change is not None for change in self._pending_changes)
+        return sum(change is not None for change in self._unsynced_changes)
 
     @property
     def is_busy(self):
-        return bool(self._pending_changes)
+        return bool(self._unsynced_changes)
 
     @property
     def log_bounds(self):
@@ -227,20 +227,23 @@ class Disk(MemoryLog):
                 del self.directory.files[name]
         self.counts["snapshots_lost"] += 1
 
-    def fail_next_write(self, mark_failure=NEVER):
-        """Fail the next log write, before or after it takes effect. With `mark_failure`, fail a mark write instead."""
-        if self._is_failure_armed:
+    def fail_next_write(self, mark_failure_timing=NEVER):
+        """Fail the next log write, before or after it takes effect.
+
+        With `mark_failure_timing`, fail a mark write instead.
+        """
+        if self._is_write_failure_armed:
             return
-        self._is_failure_armed = True
-        if mark_failure != NEVER:
-            self.mark.fail_next_write(mark_failure)
+        self._is_write_failure_armed = True
+        if mark_failure_timing != NEVER:
+            self.mark.fail_next_write(mark_failure_timing)
         else:
             self.database.fail_next_write(self._rng.choice((BEFORE, AFTER)))
 
-    def fail_next_snapshot(self):
+    def fail_next_snapshot_write(self):
         """Fail the next write or rename of a snapshot with an I/O error."""
-        operation, when = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
-        self.directory.fail_next(operation, when)
+        operation, failure_timing = self._rng.choice(((WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER)))
+        self.directory.fail_next(operation, failure_timing)
 
     def fail_snapshot_read(self, successes_before_failure):
         """Fail a snapshot read with an I/O error, after `successes_before_failure` successful reads."""
@@ -248,26 +251,26 @@ class Disk(MemoryLog):
 
     def _protect_last_usable_snapshot(self):
         """Disarm a read fault if only one snapshot is usable, because the node would then correctly fail to start."""
-        if READ not in self.directory.armed_operations:
+        if READ not in self.directory.operations_set_to_fail:
             return
         current_log = self._copy_log_at_batch(self.database.durable_batch_count)
         recovered_log = current_log.open()
-        if recovered_log.purged.index and sum(self._match_snapshots_to_log(recovered_log, current_log)) < 2:
+        if recovered_log.purged.index and sum(self._check_snapshots_match_log(recovered_log, current_log)) < 2:
             self.directory.disarm(READ)
         current_log.close()
 
     def has_failed(self):
         """Whether an injected failure has occurred since the last boot."""
-        return self._has_injected_failure or self.directory.failure_count > self._snapshot_failures_at_boot
+        return self._has_injected_failure or self.directory.failure_count > self._snapshot_failure_count_at_boot
 
     def heal(self):
         """End all disk faults. An fsync that already hangs still completes at its scheduled time."""
         self.max_extra_sync_us = 0
-        self.hangs_until = 0
+        self.sync_hangs_until = 0
         self.low_space_until = 0
         self.directory.heal()
-        if self._is_failure_armed:
-            self._is_failure_armed = False
+        if self._is_write_failure_armed:
+            self._is_write_failure_armed = False
             self.database.fail_next_write(NEVER)
             self.mark.fail_next_write(NEVER)
 
@@ -276,16 +279,16 @@ class Disk(MemoryLog):
 
     def hang(self, now):
         """Block all fsyncs that start in the next few seconds until the end of that period."""
-        self.hangs_until = now + self._rng.randrange(SECOND, 8 * SECOND)
+        self.sync_hangs_until = now + self._rng.randrange(SECOND, 8 * SECOND)
 
     def free_bytes(self, now):
         """Return the reported free space. Writes succeed even when it is low."""
         return LOW_FREE_BYTES if now < self.low_space_until else AMPLE_FREE_BYTES
 
     def _report_durable_changes(self, change_count):
-        durable_changes, self._pending_changes = (
-            self._pending_changes[:change_count],
-            self._pending_changes[change_count:],
+        durable_changes, self._unsynced_changes = (
+            self._unsynced_changes[:change_count],
+            self._unsynced_changes[change_count:],
         )
         for change in durable_changes:
             if isinstance(change, local.Write):
@@ -300,19 +303,19 @@ class Disk(MemoryLog):
 
         Returns the recovered state of the older log, or None if no suitable older state was found.
         """
-        assert not self._pending_changes, "the node must be down"
+        assert not self._unsynced_changes, "the node must be down"
         for _ in range(ROLLBACK_ATTEMPTS):
-            lost_batches = self._rng.randint(1, self._rng.choice((2, 20, 200)))
+            lost_batch_count = self._rng.randint(1, self._rng.choice((2, 20, 200)))
             batch_count = (
                 0
                 if self._rng.random() < WHOLE_LOG_LOSS_CHANCE
-                else max(0, self.database.durable_batch_count - lost_batches)
+                else max(0, self.database.durable_batch_count - lost_batch_count)
             )
             older_log = self._copy_log_at_batch(batch_count)
             recovered_log = older_log.open()
             is_usable_rollback = (
                 batch_count < self.database.durable_batch_count
-                and self._is_loss_detectable(recovered_log, older_log)
+                and self._is_data_loss_detectable(recovered_log, older_log)
                 and self._has_usable_snapshots(recovered_log, older_log)
             )
             older_log.close()
@@ -326,18 +329,18 @@ class Disk(MemoryLog):
     def copy_image(self):
         """Return a copy of the whole disk of a stopped node, for `revert`."""
         return (
-            self.database.copy_at(self.database.durable_batch_count),
+            self.database.copy_at_batch_count(self.database.durable_batch_count),
             deepcopy(self.mark.directory.files),
             deepcopy(self.directory.files),
         )
 
-    def revert(self, image):
+    def revert(self, disk_image):
         """Replace the whole disk of a stopped node with a copy. Nothing on the disk reveals that."""
-        self.database, self.mark.directory.files, self.directory.files = image
+        self.database, self.mark.directory.files, self.directory.files = disk_image
         self.database.syncs_take_time = True
         self._refresh_log_bounds()
 
-    def prepare_for_new_id(self, old_node_id, cluster_id):
+    def prepare_for_new_node_id(self, old_node_id, cluster_id):
         """Make the durable mark of a stopped node name its old ID, as `DataDir` does before it assigns a new ID.
 
         Returns the log's purged index, and the terms of its entries.
@@ -351,18 +354,18 @@ class Disk(MemoryLog):
             )
             self.mark.directory.syncs_take_time = True
             self.disk_full_generation = disk_full_generation
-            self._pending_changes.clear()
+            self._unsynced_changes.clear()
         recovered_log = self._copy_log_at_batch(self.database.durable_batch_count).open()
-        term_run_ends = [first_index for first_index, _ in recovered_log.runs[1:]] + [recovered_log.last.index + 1]
-        term_runs = zip(recovered_log.runs, term_run_ends, strict=False)
+        term_end_indexes = [first_index for first_index, _ in recovered_log.runs[1:]] + [recovered_log.last.index + 1]
+        term_ranges = zip(recovered_log.runs, term_end_indexes, strict=False)
         return recovered_log.purged.index, tuple(
-            term for (first_index, term), end_index in term_runs for _ in range(first_index, end_index)
+            term for (first_index, term), end_index in term_ranges for _ in range(first_index, end_index)
         )
 
     def _copy_log_at_batch(self, batch_count):
-        return MemoryLog(self.database.copy_at(batch_count))
+        return MemoryLog(self.database.copy_at_batch_count(batch_count))
 
-    def _is_loss_detectable(self, recovered_log, older_log):
+    def _is_data_loss_detectable(self, recovered_log, older_log):
         """Whether the rollback loses an acknowledged term or vote, or the entry that the mark names.
 
         The loss of entries that are newer than the mark is undetectable.
@@ -382,10 +385,10 @@ class Disk(MemoryLog):
 
     def _has_usable_snapshots(self, recovered_log, older_log):
         """Whether the older log is usable: a snapshot covers its purged prefix, and no snapshot is ahead of it."""
-        snapshot_matches = self._match_snapshots_to_log(recovered_log, older_log)
+        snapshot_matches = self._check_snapshots_match_log(recovered_log, older_log)
         return all(snapshot_matches) and (recovered_log.purged.index == 0 or bool(snapshot_matches))
 
-    def _match_snapshots_to_log(self, recovered_log, log):
+    def _check_snapshots_match_log(self, recovered_log, log):
         """Return, for each readable snapshot, whether `log` continues it."""
         purged_index, last_index = recovered_log.purged.index, recovered_log.last.index
         return [
@@ -418,7 +421,7 @@ class Disk(MemoryLog):
 
     def open(self):
         self._has_injected_failure = False
-        self._snapshot_failures_at_boot = self.directory.failure_count
+        self._snapshot_failure_count_at_boot = self.directory.failure_count
         return super().open()
 
     def write(self, writes):
@@ -440,7 +443,7 @@ class Disk(MemoryLog):
             finally:
                 # A failed write may still have taken effect.
                 if self.database.unsynced > previous_unsynced_count:
-                    self._pending_changes.append(change)
+                    self._unsynced_changes.append(change)
 
     @contextmanager
     def _track_mark_write(self):
@@ -451,7 +454,7 @@ class Disk(MemoryLog):
             finally:
                 # A failed write may still have taken effect.
                 if self.mark.directory.unsynced > previous_unsynced_count:
-                    self._pending_changes.append(None)
+                    self._unsynced_changes.append(None)
 
     @contextmanager
     def _track_injected_failure(self):
@@ -462,18 +465,18 @@ class Disk(MemoryLog):
         try:
             yield
         except DiskFailed:
-            self._has_injected_failure, self._is_failure_armed = self._is_failure_armed, False
+            self._has_injected_failure, self._is_write_failure_armed = self._is_write_failure_armed, False
             self.counts["writes_failed"] += self._has_injected_failure
             raise
 
-    def purge(self, index, base):
+    def purge(self, index, log_base):
         with self._track_log_change(LogStartChange(index, 0, installed=False)):
-            super().purge(index, base)
+            super().purge(index, log_base)
 
-    def install_snapshot(self, index, term, chain, base, term_starts=()):
+    def install_snapshot(self, index, term, chain, log_base, term_starts=()):
         """See LogStore. The change is durable only after `finish_sync`."""
         with self._track_log_change(LogStartChange(index, term, installed=True)):
-            super().install_snapshot(index, term, chain, base, term_starts)
+            super().install_snapshot(index, term, chain, log_base, term_starts)
 
 
 def _parse_snapshot_name(name):

@@ -95,24 +95,24 @@ def plan_faults(rng, node_count, duration_us, earliest_fault_us=0, has_snapshots
     The first fault leaves the cluster time to start, and is not before `earliest_fault_us`. In the middle, all faults
     heal for a while, so that clients make some progress in every simulation.
     """
-    kinds = [*rng.sample(fault_kinds_for(node_count), rng.randint(2, 6)), HEAL]
+    fault_kinds = [*rng.sample(fault_kinds_for(node_count), rng.randint(2, 6)), HEAL]
     if has_snapshots:
         # Targeted faults hit states that random timing rarely reaches.
         force_snapshot_kinds = [FORCE_SNAPSHOT] if node_count >= FORCE_SNAPSHOT_MIN_NODES else []
-        kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot_kinds, *kinds]
+        fault_kinds = [SNAPSHOT_FAULTS[0], *rng.sample(SNAPSHOT_FAULTS, 2), *force_snapshot_kinds, *fault_kinds]
     mean_pause_s = rng.choice((0.4, 1.0, 2.5))
-    fault_free_period_at = duration_us // 2
-    fault_at = max(round(rng.uniform(0.3, 1.5) * SECOND), earliest_fault_us)
+    fault_free_start_us = duration_us // 2
+    next_fault_time_us = max(round(rng.uniform(0.3, 1.5) * SECOND), earliest_fault_us)
     faults = []
-    while fault_at < duration_us:
-        if fault_free_period_at is not None and fault_at >= fault_free_period_at:
-            fault_free_period_at = None
-            faults.append(Fault(len(faults), fault_at, HEAL))
-            fault_at += round(FAULT_FREE_FRACTION * duration_us)
+    while next_fault_time_us < duration_us:
+        if fault_free_start_us is not None and next_fault_time_us >= fault_free_start_us:
+            fault_free_start_us = None
+            faults.append(Fault(len(faults), next_fault_time_us, HEAL))
+            next_fault_time_us += round(FAULT_FREE_FRACTION * duration_us)
             continue
         # The first entry is never a heal, so that every simulation has a fault.
-        faults.append(Fault(len(faults), fault_at, rng.choice(kinds if faults else kinds[:-1])))
-        fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
+        faults.append(Fault(len(faults), next_fault_time_us, rng.choice(fault_kinds if faults else fault_kinds[:-1])))
+        next_fault_time_us += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)
 
 
@@ -122,8 +122,8 @@ def plan_independent_faults(kind, rng, duration_us, earliest_fault_us, first_fau
     faults = []
     if rng.random() >= enable_chance:
         return ()
-    fault_at = max(round(rng.uniform(0.3, 3.0) * SECOND), earliest_fault_us)
-    while fault_at < duration_us:
-        faults.append(Fault(first_fault_number + len(faults), fault_at, kind))
-        fault_at += round(rng.expovariate(1 / mean_pause_s) * SECOND)
+    next_fault_time_us = max(round(rng.uniform(0.3, 3.0) * SECOND), earliest_fault_us)
+    while next_fault_time_us < duration_us:
+        faults.append(Fault(first_fault_number + len(faults), next_fault_time_us, kind))
+        next_fault_time_us += round(rng.expovariate(1 / mean_pause_s) * SECOND)
     return tuple(faults)

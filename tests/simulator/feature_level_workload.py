@@ -18,7 +18,7 @@ from tests.simulator.schedule import MS
 
 LEVEL_2_PREFIX = "/new/"
 """The prefix of all keys that this workload writes, except `FORMERLY_RESERVED_KEY`."""
-PUT_KEYS = (f"{LEVEL_2_PREFIX}k/a", f"{LEVEL_2_PREFIX}k/\u00e9", b"/new/k/\x80", b"/new/k/\xff")
+TXN_PUT_KEYS = (f"{LEVEL_2_PREFIX}k/a", f"{LEVEL_2_PREFIX}k/\u00e9", b"/new/k/\x80", b"/new/k/\xff")
 """Each transaction that changes anything puts one of these keys."""
 NESTED_TXN_PREFIX = f"{LEVEL_2_PREFIX}inner/"
 """The prefix of the keys that nested transactions write."""
@@ -26,21 +26,21 @@ RANGE_DELETE_PREFIX = f"{LEVEL_2_PREFIX}swept/"
 """The prefix of the keys that range deletes remove."""
 FORMERLY_RESERVED_KEY = "/users/taken"
 """A key that is reserved at feature level 1."""
-MEAN_PAUSE_US = 100 * MS
+MEAN_REQUEST_INTERVAL_US = 100 * MS
 TTL_RANGE_MS = (300, 2_500)
-LEASE_ID_BASES = (1 << 60, 1 << 63)
+MIN_CLIENT_CHOSEN_LEASE_IDS = (1 << 60, 1 << 63)
 """The lowest lease IDs that need feature levels 2 and 3, respectively."""
-REJECTED_BELOW_LEVEL_EFFECT = "rejected_below_level"
+LEVEL_TOO_LOW_COUNTER_NAME = "rejected_below_level"
 
 
 class FeatureLevelWorkload:
     """Drives the clients that use level 2 features. It does nothing if `clients` is empty."""
 
-    def __init__(self, schedule, rng, clients):
+    def __init__(self, scheduler, rng, clients):
         self.counts = Counter()
         self.successful_clients = set()
         """The clients that have had a successful request since the simulation last cleared this set."""
-        self._schedule = schedule
+        self._schedule = scheduler
         self._rng = rng
         self._clients = {client.number: client for client in clients}
         self._leases = dict.fromkeys(self._clients, 0)
@@ -57,7 +57,7 @@ class FeatureLevelWorkload:
     def stop(self):
         self._running = False
 
-    def have_all_succeeded(self):
+    def have_all_clients_succeeded(self):
         """Whether every client is in `successful_clients`."""
         return self.successful_clients == self._clients.keys()
 
@@ -70,18 +70,20 @@ class FeatureLevelWorkload:
                 self._leases[client_number] = operation.result[0]
         elif operation.error.startswith("LeaseNotFound"):
             self._leases[client_number] = 0
-        self.counts[REJECTED_BELOW_LEVEL_EFFECT] += operation.error.startswith("ProtocolVersion")
+        self.counts[LEVEL_TOO_LOW_COUNTER_NAME] += operation.error.startswith("ProtocolVersion")
         self._schedule_next_request(self._clients[client_number])
 
     def _schedule_next_request(self, client):
-        self._schedule.after(round(self._rng.expovariate(1 / MEAN_PAUSE_US)), self._send_next_request, client)
+        self._schedule.after(
+            round(self._rng.expovariate(1 / MEAN_REQUEST_INTERVAL_US)), self._send_next_request, client
+        )
 
     def _send_next_request(self, client):
         if self._running and not client.is_busy:
             request_builders = (
                 self._conditional_txn,
                 self._range_delete_txn,
-                self._put_for_range_delete,
+                self._put_key_in_delete_range,
                 self._use_formerly_reserved_key,
                 self._grant_lease_with_id,
             )
@@ -100,29 +102,29 @@ class FeatureLevelWorkload:
         In the same revision, a nested transaction puts a key under `NESTED_TXN_PREFIX`, and may keep its value or
         lease.
         """
-        choice = self._rng.choice
-        start_key, end_key = sorted(self._rng.sample(PUT_KEYS, 2), key=_key_bytes)
-        relation, version = choice(("<", ">", "!=", "=")), self._rng.randrange(20)
-        condition = choice(
+        random_choice = self._rng.choice
+        start_key, end_key = sorted(self._rng.sample(TXN_PUT_KEYS, 2), key=_key_bytes)
+        compare_operator, version = random_choice(("<", ">", "!=", "=")), self._rng.randrange(20)
+        condition = random_choice(
             (
-                ("version", relation, choice(PUT_KEYS), None, version),
-                ("version", relation, start_key, choice((end_key, "")), version),
-                ("value", choice(("!=", "<")), start_key, end_key, self._unique_value(client)),
+                ("version", compare_operator, random_choice(TXN_PUT_KEYS), None, version),
+                ("version", compare_operator, start_key, random_choice((end_key, "")), version),
+                ("value", random_choice(("!=", "<")), start_key, end_key, self._unique_value(client)),
             )
         )
-        range_step = (
+        range_read_op = (
             "range",
             LEVEL_2_PREFIX,
-            choice((None, 2)),
-            choice((False, True)),
+            random_choice((None, 2)),
+            random_choice((False, True)),
             start_key,
-            choice((None, end_key)),
+            random_choice((None, end_key)),
             None,
         )
-        range_step = (
-            *range_step,
-            choice(("key", "version", "mod_revision")),
-            choice((False, True)),
+        range_read_op = (
+            *range_read_op,
+            random_choice(("key", "version", "mod_revision")),
+            random_choice((False, True)),
             0,
             None,
             0,
@@ -136,7 +138,7 @@ class FeatureLevelWorkload:
             self._unique_value(client),
             False,
             0,
-            *choice(((True, False), (False, True), (True, True))),
+            *random_choice(((True, False), (False, True), (True, True))),
         )
         nested_txn = (
             "txn",
@@ -147,22 +149,22 @@ class FeatureLevelWorkload:
         return (
             "txn",
             (condition,),
-            (("put", choice(PUT_KEYS), self._unique_value(client)), nested_txn, range_step),
-            (range_step,),
+            (("put", random_choice(TXN_PUT_KEYS), self._unique_value(client)), nested_txn, range_read_op),
+            (range_read_op,),
         )
 
-    def _put_for_range_delete(self, client):
+    def _put_key_in_delete_range(self, client):
         return "put", _choose_key(self._rng, RANGE_DELETE_PREFIX), self._unique_value(client)
 
     def _range_delete_txn(self, client):
         """Build a transaction that deletes some or all keys under `RANGE_DELETE_PREFIX`."""
         start_key = self._rng.choice((RANGE_DELETE_PREFIX, _choose_key(self._rng, RANGE_DELETE_PREFIX)))
         end_key = self._rng.choice((f"{LEVEL_2_PREFIX}t", _choose_key(self._rng, RANGE_DELETE_PREFIX)))
-        put_step = ("put", self._rng.choice(PUT_KEYS), self._unique_value(client))
+        put_op = ("put", self._rng.choice(TXN_PUT_KEYS), self._unique_value(client))
         return (
             "txn",
             (),
-            (put_step, ("delete_range", start_key, end_key, self._rng.random() < 0.5), ("range", RANGE_DELETE_PREFIX)),
+            (put_op, ("delete_range", start_key, end_key, self._rng.random() < 0.5), ("range", RANGE_DELETE_PREFIX)),
             (),
         )
 
@@ -176,7 +178,7 @@ class FeatureLevelWorkload:
         return (
             "lease_grant",
             self._rng.randrange(*TTL_RANGE_MS),
-            LEASE_ID_BASES[self._write_count % 2] + self._write_count,
+            MIN_CLIENT_CHOSEN_LEASE_IDS[self._write_count % 2] + self._write_count,
         )
 
 

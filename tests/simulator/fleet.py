@@ -10,8 +10,8 @@ from danube_raft.wire.entry import VOTER, Member
 SPARE_HOST_COUNT = 3
 
 
-def make_member(node_id, host, kind=VOTER):
-    return Member(node_id, kind, f"node{host}:7650", f"node{host}:7750")
+def make_member(node_id, host_number, kind=VOTER):
+    return Member(node_id, kind, f"node{host_number}:7650", f"node{host_number}:7750")
 
 
 class Fleet:
@@ -20,16 +20,16 @@ class Fleet:
     `create_node(member, predecessor)` returns a stopped node, on its predecessor's disk if any.
     """
 
-    def __init__(self, founder_count, spare_host_count, create_node):
+    def __init__(self, initial_member_count, spare_host_count, create_node):
         self._create_node = create_node
         self.nodes = {}
         """Every node ever created, by ID."""
         self.nodes_by_endpoint = {}
         """The current node on each host, by client address."""
         self._nodes_by_peer_address = {}
-        for host in range(1, founder_count + spare_host_count + 1):
+        for host in range(1, initial_member_count + spare_host_count + 1):
             self._add_node(make_member(host, host))
-        self.started_nodes = list(self.nodes_by_endpoint.values())[:founder_count]
+        self.started_nodes = list(self.nodes_by_endpoint.values())[:initial_member_count]
         """The nodes that have been started or are about to be, including those that have stopped permanently."""
 
     def node_id_at(self, address):
@@ -51,18 +51,18 @@ class Fleet:
             if node not in self.started_nodes or node.removal_reason == "removed"
         ]
 
-    def add_empty_node_on(self, host):
+    def add_empty_node_on_host(self, host):
         """Return a node with an empty disk on the host of the node `host`. The caller starts it."""
         if host in self.started_nodes:
-            host = self._add_node(self._new_member_on(host))
+            host = self._add_node(self._new_member_on_host(host))
         self.started_nodes.append(host)
         return host
 
     def assign_new_id(self, node):
         """Return a node with a new ID that inherits the disk of `node`. The caller starts it."""
-        successor = self._add_node(self._new_member_on(node), node)
-        self.started_nodes.append(successor)
-        return successor
+        replacement_node = self._add_node(self._new_member_on_host(node), node)
+        self.started_nodes.append(replacement_node)
+        return replacement_node
 
     def restore_old_disk(self, node):
         """Put `node` and its disk back on its host, replacing the node that runs there now."""
@@ -70,7 +70,7 @@ class Fleet:
         node.removal_reason, node.old_feature_level = "", 0
         self._register_addresses(node)
 
-    def _new_member_on(self, host):
+    def _new_member_on_host(self, host):
         return Member(len(self.nodes) + 1, VOTER, host.address, host.client_address)
 
     def swap_hosts(self, node, host):

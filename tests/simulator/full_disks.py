@@ -12,8 +12,8 @@ RESTART_MAX_DELAY_US = 500 * MS
 class FullDisks:
     """Fills disks, and frees their space again later."""
 
-    def __init__(self, schedule, nodes):
-        self._schedule = schedule
+    def __init__(self, scheduler, nodes):
+        self._schedule = scheduler
         self._nodes = nodes
 
     def fill(self, rng, victim):
@@ -24,15 +24,19 @@ class FullDisks:
             node.disk.disk_full_generation += 1
             node.disk.directory.is_full = True
             self._schedule.after(
-                duration_us, self._free_space, node, node.disk.disk_full_generation, rng.randrange(RESTART_MAX_DELAY_US)
+                duration_us,
+                self._free_disk_space,
+                node,
+                node.disk.disk_full_generation,
+                rng.randrange(RESTART_MAX_DELAY_US),
             )
         return f"{[node.node_id for node in nodes]} for {duration_us / SECOND:.3f} s"
 
-    def free_all(self):
+    def free_space_on_all_disks(self):
         for node in self._nodes:
-            self._free_space(node, node.disk.disk_full_generation, 0)
+            self._free_disk_space(node, node.disk.disk_full_generation, 0)
 
-    def _free_space(self, node, disk_full_generation, downtime_us):
+    def _free_disk_space(self, node, disk_full_generation, downtime_us):
         """Free the disk's space and restart a read-only node, unless a later fault has filled the disk again."""
         if node.disk.disk_full_generation != disk_full_generation:
             return

@@ -19,7 +19,7 @@ GET = "get"
 CAS = "cas"
 DELETE = "delete"
 
-_IMPOSSIBLE = object()
+_INCONSISTENT_RESULT = object()
 
 
 class RegisterOperation(NamedTuple):
@@ -46,12 +46,12 @@ def is_linearizable(history, initial=None):
 
     Times are arbitrary integers. Operations whose intervals share an instant are concurrent.
     """
-    return _Search(
+    return _LinearizationSearch(
         sorted(history, key=lambda operation: (operation.invoked_at, operation.returned_at))
     ).has_linearization(initial)
 
 
-class _Search:
+class _LinearizationSearch:
     """A depth-first search for a linearization. A set of operations is a bit mask over their indexes."""
 
     def __init__(self, operations):
@@ -70,13 +70,13 @@ class _Search:
         # Each frame is (linearized mask, value, whether the last operation was indeterminate, untried candidates).
         stack = [(0, value, False, iter(self._candidates(0)))]
         while stack:
-            linearized_mask, value, follows_indeterminate, candidates = stack[-1]
+            linearized_mask, value, is_last_op_indeterminate, candidates = stack[-1]
             for index in candidates:
                 operation = self._operations[index]
-                if _is_redundant(operation, value, follows_indeterminate):
+                if _can_prune_operation(operation, value, is_last_op_indeterminate):
                     continue
-                new_value = _apply(operation, value)
-                if new_value is _IMPOSSIBLE:
+                new_value = _apply_to_register(operation, value)
+                if new_value is _INCONSISTENT_RESULT:
                     continue
                 new_mask = linearized_mask | 1 << index
                 if new_mask & self._determinate_mask == self._determinate_mask:
@@ -93,32 +93,32 @@ class _Search:
     def _candidates(self, linearized_mask):
         """Return the indexes of the operations that were invoked before any pending determinate operation returned."""
         operations = self._operations
-        earliest_return = FOREVER
+        earliest_return_time = FOREVER
         candidates = []
-        for index in range(_first_pending_index(linearized_mask, self._determinate_mask), len(operations)):
+        for index in range(_first_unlinearized_index(linearized_mask, self._determinate_mask), len(operations)):
             operation = operations[index]
-            if operation.invoked_at > earliest_return:
+            if operation.invoked_at > earliest_return_time:
                 break
             if operation.is_determinate and not linearized_mask >> index & 1:
                 candidates.append(index)
-                earliest_return = min(earliest_return, operation.returned_at)
-        candidates = [index for index in candidates if operations[index].invoked_at <= earliest_return]
+                earliest_return_time = min(earliest_return_time, operation.returned_at)
+        candidates = [index for index in candidates if operations[index].invoked_at <= earliest_return_time]
         for index in self._indeterminate_indexes:
-            if operations[index].invoked_at > earliest_return:
+            if operations[index].invoked_at > earliest_return_time:
                 break
             if not linearized_mask >> index & 1:
                 candidates.append(index)
         return candidates
 
 
-def _is_redundant(operation, value, follows_indeterminate):
+def _can_prune_operation(operation, value, is_last_op_indeterminate):
     """Whether the search can skip this operation here without missing a linearization.
 
     An indeterminate operation matters only if it changes the register and the next operation observes that change.
     Otherwise it may as well never have happened. Without this pruning, the search would try every subset of the
     indeterminate operations.
     """
-    if follows_indeterminate and operation.kind in (PUT, DELETE):
+    if is_last_op_indeterminate and operation.kind in (PUT, DELETE):
         return operation.kind == PUT or not operation.is_determinate
     if operation.is_determinate:
         return False
@@ -127,24 +127,24 @@ def _is_redundant(operation, value, follows_indeterminate):
     return operation.kind == GET or (operation.kind == DELETE and value is None)
 
 
-def _first_pending_index(linearized_mask, determinate_mask):
+def _first_unlinearized_index(linearized_mask, determinate_mask):
     """Return the lowest index of a determinate operation that is not linearized yet."""
-    pending_mask = determinate_mask & ~linearized_mask
-    return (pending_mask & -pending_mask).bit_length() - 1
+    unlinearized_mask = determinate_mask & ~linearized_mask
+    return (unlinearized_mask & -unlinearized_mask).bit_length() - 1
 
 
-def _apply(operation, value):
-    """Return the register's value after the operation, or `_IMPOSSIBLE` if its result contradicts `value`."""
+def _apply_to_register(operation, value):
+    """Return the register's value after the operation, or `_INCONSISTENT_RESULT` if its result contradicts `value`."""
     kind, result, is_determinate = operation.kind, operation.result, operation.is_determinate
     if kind == PUT:
         return operation.argument
     if kind == GET:
-        return value if not is_determinate or result == value else _IMPOSSIBLE
+        return value if not is_determinate or result == value else _INCONSISTENT_RESULT
     if kind == DELETE:
         is_result_unknown = not is_determinate or result is None
-        return None if is_result_unknown or result == (value is not None) else _IMPOSSIBLE
+        return None if is_result_unknown or result == (value is not None) else _INCONSISTENT_RESULT
     assert kind == CAS
     expected_value, new_value = operation.argument
     if value == expected_value:
-        return new_value if not is_determinate or result is SWAPPED else _IMPOSSIBLE
-    return value if not is_determinate or (result is not SWAPPED and result == value) else _IMPOSSIBLE
+        return new_value if not is_determinate or result is SWAPPED else _INCONSISTENT_RESULT
+    return value if not is_determinate or (result is not SWAPPED and result == value) else _INCONSISTENT_RESULT

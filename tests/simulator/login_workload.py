@@ -19,9 +19,9 @@ from danube_raft.node.handler import SUPERUSER, ClientDisconnected, Credentials,
 from danube_raft.wire.client import (
     FRAME_EVENTS,
     LINEARIZABLE,
-    R_RESULT,
-    R_REVISION,
-    R_STATUS,
+    REPLY_RESULT,
+    REPLY_REVISION,
+    REPLY_STATUS,
     STATUS_OK,
     pack_request,
     unpack_replies,
@@ -43,14 +43,14 @@ USERS = ("ann", "bob")
 ROLES = ("red", "green")
 PASSWORD_HASH_PREFIX = b"$2b$04$"
 """The prefix of every password hash."""
-DENIED_CODES = (errors.Unauthenticated.code, errors.PermissionDenied.code)
-TIMEOUT_MS = 500
+ACCESS_DENIED_ERROR_CODES = (errors.Unauthenticated.code, errors.PermissionDenied.code)
+REQUEST_TIMEOUT_MS = 500
 WATCH_DURATION_US = 1_500 * MS
-MEAN_PAUSE_US = 60 * MS
+MEAN_CLIENT_PAUSE_US = 60 * MS
 MEAN_OPERATOR_PAUSE_US = 120 * MS
-LATENCY_US = 100
+RESPONSE_LATENCY_US = 100
 LEASE_TTL_MS = 3_000
-FIRST_USER_WRITE_PATH = "/unused/"
+FIRST_USER_WRITABLE_PREFIX = "/unused/"
 """The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
 NOSPACE_ALARM = (1, "nospace")
 ALARM_COMMIT_MAX_US = 3_000 * MS
@@ -66,7 +66,7 @@ class Login(NamedTuple):
 
 
 @dataclass
-class Exchange:
+class RecordedRequest:
     """One request and its responses. Times are lengths of the committed log."""
 
     op: str
@@ -97,21 +97,21 @@ class LoginWorkload:
     In a cluster without a cluster key, every client may do everything while authentication is disabled.
     """
 
-    def __init__(self, schedule, rng, fleet, checks, has_cluster_key):
+    def __init__(self, scheduler, rng, fleet, online_checks, has_cluster_key):
         self.exchanges = []
         self.counts = Counter()
-        self._schedule = schedule
+        self._schedule = scheduler
         self._rng = rng
         self._fleet = fleet
-        self._cluster_view = checks.view
-        self._report_fact = checks.report_fact
+        self._cluster_view = online_checks.view
+        self._report_to_checker = online_checks.report_fact
         self._have_faults_ended = False
         self._alarm_activated_at = None
         self._has_cluster_key = has_cluster_key
-        self._exchanges_by_envelope = {}
+        self._requests_by_envelope = {}
         self._watch_node_by_envelope = {}
         """By envelope: the node that may still have this watch."""
-        self._logins = {}
+        self._login_by_user = {}
         self._leases = {}
         """By user: its last lease."""
         self._running = True
@@ -119,7 +119,7 @@ class LoginWorkload:
             [
                 *(("user_create", user, *self._new_password()) for user in ("root", *USERS)),
                 ("user_grant_role", "root", "root"),
-                ("user_set", USERS[0], (), (FIRST_USER_WRITE_PATH,)),
+                ("user_set", USERS[0], (), (FIRST_USER_WRITABLE_PREFIX,)),
                 *(("role_add", role) for role in ROLES),
                 *(("role_grant", role, *PERMISSION_RANGES[index], "readwrite") for index, role in enumerate(ROLES)),
                 *(("user_grant_role", user, role) for user in USERS for role in ROLES),
@@ -127,13 +127,13 @@ class LoginWorkload:
         )
 
     def __contains__(self, envelope):
-        return envelope in self._exchanges_by_envelope
+        return envelope in self._requests_by_envelope
 
     def start(self):
         self._schedule_after_pause(MEAN_OPERATOR_PAUSE_US, self._send_operator_request)
         # The client with the empty name never has a token.
         for user in (*USERS, ""):
-            self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
+            self._schedule_after_pause(MEAN_CLIENT_PAUSE_US, self._log_in_or_send_request, user)
 
     def heal(self):
         """Activate no more alarms."""
@@ -153,7 +153,7 @@ class LoginWorkload:
         self._running = False
 
     def is_finished(self):
-        return all(exchange.is_finished for exchange in self.exchanges)
+        return all(request.is_finished for request in self.exchanges)
 
     def count_watches(self, node_id):
         """Return the number of this workload's watches that the node may still have."""
@@ -185,7 +185,7 @@ class LoginWorkload:
             op, *args = self._setup_requests[0] if self._setup_requests else self._choose_operator_request(node)
             if op == "alarm" and args[-1]:
                 self._alarm_activated_at = self._schedule.now
-                self._report_fact(AlarmActivated())
+                self._report_to_checker(AlarmActivated())
             self._send(node, op, args, None, self._on_operator_response)
 
     def _on_operator_response(self, status, _result):
@@ -196,10 +196,10 @@ class LoginWorkload:
     def _choose_operator_request(self, node):
         if node.machine.alarms.active:
             return "alarm", *NOSPACE_ALARM, False
-        choice = self._rng.choice
-        user, role, key_range = choice(USERS), choice(ROLES), choice(PERMISSION_RANGES)
+        random_choice = self._rng.choice
+        user, role, key_range = random_choice(USERS), random_choice(ROLES), random_choice(PERMISSION_RANGES)
         request_weights = {
-            ("role_grant", role, *key_range, choice(("read", "write", "readwrite", "readwrite"))): 6,
+            ("role_grant", role, *key_range, random_choice(("read", "write", "readwrite", "readwrite"))): 6,
             ("role_revoke", role, *key_range): 5,
             ("role_add", role): 3,
             ("role_remove", role): 0.5,
@@ -210,9 +210,9 @@ class LoginWorkload:
             ("user_remove", user): 0.5,
             ("auth_enable",): 4,
             ("auth_disable",): 1,
-            ("user_set", USERS[0], (), (FIRST_USER_WRITE_PATH,)): 1,
+            ("user_set", USERS[0], (), (FIRST_USER_WRITABLE_PREFIX,)): 1,
             ("user_list",): 1,
-            ("user_copies", choice((False, True))): 1,
+            ("user_copies", random_choice((False, True))): 1,
             ("compact", max(2, node.machine.revision // 50 * 50 - 50), True): 2,
             ("alarm", *NOSPACE_ALARM, True): 0 if self._have_faults_ended else 0.5,
         }
@@ -220,30 +220,28 @@ class LoginWorkload:
 
     # ---------------------------------------------------------------- the clients
 
-    def _run_client_step(self, user):
+    def _log_in_or_send_request(self, user):
         node = self._choose_node(3 if user else 2)
         if node is None:
-            self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
+            self._schedule_after_pause(MEAN_CLIENT_PAUSE_US, self._log_in_or_send_request, user)
         elif self._rng.random() < 0.3:
-            on_response = partial(
-                self._on_barrier_response, user, node, node.machine, len(self._cluster_view.committed)
-            )
+            on_response = partial(self._on_login_response, user, node, node.machine, len(self._cluster_view.committed))
             self._send(node, "user_login", (user,), None, on_response)
         else:
             self._send_client_request(user, node)
 
-    def _on_barrier_response(self, user, node, machine, barrier_index, status, result):
-        if status != STATUS_OK or not node.is_serving or node.machine is not machine:
-            self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
+    def _on_login_response(self, user, node, state_machine, barrier_index, status, result):
+        if status != STATUS_OK or not node.is_serving or node.machine is not state_machine:
+            self._schedule_after_pause(MEAN_CLIENT_PAUSE_US, self._log_in_or_send_request, user)
             return
         _, password_hash, token = result
-        if token and (user not in self._logins or self._rng.random() < 0.5):
-            self._logins[user] = Login(user, password_hash, token)
+        if token and (user not in self._login_by_user or self._rng.random() < 0.5):
+            self._login_by_user[user] = Login(user, password_hash, token)
             self.counts["logins"] += 1
         self._send_client_request(user, node, barrier_index)
 
     def _send_client_request(self, user, node, barrier_index=None):
-        key, login = self._rng.choice(KEYS), self._logins.get(user, Login())
+        key, login = self._rng.choice(KEYS), self._login_by_user.get(user, Login())
         request_weights = {
             ("put", key, b"%d" % len(self.exchanges)): 10,
             ("get", key): 3,
@@ -270,49 +268,54 @@ class LoginWorkload:
             self._leases[user] = result[0]
         elif status == errors.LeaseNotFound.code:
             self._leases.pop(user, None)
-        self._schedule_after_pause(MEAN_PAUSE_US, self._run_client_step, user)
+        self._schedule_after_pause(MEAN_CLIENT_PAUSE_US, self._log_in_or_send_request, user)
 
     # ---------------------------------------------------------------- messages
 
     def _send(self, node, op, args, login, on_response, barrier_index=None):
         """`on_response` gets the status and the result of the first response; the status is None after a timeout."""
         allows_anonymous = not self._has_cluster_key or self._rng.random() < 0.5
-        exchange = Exchange(
+        exchange = RecordedRequest(
             op, tuple(args), login, allows_anonymous, node.node_id, len(self._cluster_view.committed), barrier_index
         )
-        sender = SUPERUSER if login is None else Credentials(allows_anonymous, login.token).pack()
-        envelope = (b"etcd-%d" % len(self.exchanges), pack_caller(sender), b"")
+        caller_identity = SUPERUSER if login is None else Credentials(allows_anonymous, login.token).pack()
+        envelope = (b"etcd-%d" % len(self.exchanges), pack_caller(caller_identity), b"")
         self.exchanges.append(exchange)
-        self._exchanges_by_envelope[envelope] = exchange, on_response
+        self._requests_by_envelope[envelope] = exchange, on_response
         is_watch = op == "watch_range"
         if is_watch:
             self._watch_node_by_envelope[envelope] = node.node_id
         consistency = LINEARIZABLE if op in ("get", "read_txn", "user_login", "user_list") else None
-        node.receive_from_client(envelope, pack_request(op, 1, *args, timeout_ms=TIMEOUT_MS, consistency=consistency))
+        node.receive_from_client(
+            envelope, pack_request(op, 1, *args, timeout_ms=REQUEST_TIMEOUT_MS, consistency=consistency)
+        )
         self._schedule.after(
-            WATCH_DURATION_US if is_watch else 2 * TIMEOUT_MS * MS, self._time_out, exchange, on_response
+            WATCH_DURATION_US if is_watch else 2 * REQUEST_TIMEOUT_MS * MS,
+            self._on_request_timeout,
+            exchange,
+            on_response,
         )
 
-    def _time_out(self, exchange, on_response):
+    def _on_request_timeout(self, exchange, on_response):
         exchange.is_finished = True
         if not exchange.replies:
             on_response(None, ())
 
     def receive_response(self, envelope, body):
         """Record a node's response. Returns ClientDisconnected if the client has stopped waiting."""
-        exchange, on_response = self._exchanges_by_envelope[envelope]
+        exchange, on_response = self._requests_by_envelope[envelope]
         if PASSWORD_HASH_PREFIX in body and (exchange.op != "user_login" or exchange.login is not None):
             raise Violation(f"a response contains a password hash: {exchange}")
         if exchange.is_finished:
             self._watch_node_by_envelope.pop(envelope, None)
             return ClientDisconnected(envelope[0])
         for reply in unpack_replies(body):
-            status, result = reply[R_STATUS], reply[R_RESULT:]
+            status, result = reply[REPLY_STATUS], reply[REPLY_RESULT:]
             if not exchange.replies:
-                self._schedule.after(LATENCY_US, on_response, status, result)
-            elif status in DENIED_CODES:
+                self._schedule.after(RESPONSE_LATENCY_US, on_response, status, result)
+            elif status in ACCESS_DENIED_ERROR_CODES:
                 self.counts["watches_denied"] += 1
-            exchange.replies.append((len(self._cluster_view.committed), status, reply[R_REVISION], result))
+            exchange.replies.append((len(self._cluster_view.committed), status, reply[REPLY_REVISION], result))
             if status != STATUS_OK:
                 self._watch_node_by_envelope.pop(envelope, None)
         return None

@@ -32,10 +32,10 @@ DOWNTIME_MAX_US = 2 * SECOND
 class MemberChanges:
     """Injects membership changes. `start_operator(action, node)` starts an operator that requests one change."""
 
-    def __init__(self, fleet, schedule, view, cluster_id, rng, start_operator):
+    def __init__(self, fleet, scheduler, view, cluster_id, rng, start_operator):
         self.counts = Counter()
         self._fleet = fleet
-        self._schedule = schedule
+        self._schedule = scheduler
         self._cluster_view = view
         self._cluster_id = cluster_id
         self._change_kinds = rng.choice(CHANGE_KIND_SETS)
@@ -89,14 +89,16 @@ class MemberChanges:
         )
 
     def _is_stable(self):
-        are_operators_settled = all(operator.settled_at <= self._schedule.now for operator in self._operators)
+        are_operators_settled = all(
+            operator.last_attempt_expires_at <= self._schedule.now for operator in self._operators
+        )
         return are_operators_settled and self.is_settled() and not self._has_lost_member()
 
     # ---------------------------------------------------------------- nodes
 
     def _start_empty_node(self, host, rng, *, learner=False):
         """Start a node on an empty disk, with the founding record that a member would have sent to it."""
-        node = self._fleet.add_empty_node_on(host)
+        node = self._fleet.add_empty_node_on_host(host)
         members = self._members()
         configuration = pack_configuration(Configuration(tuple(members)))
         node.founding = FoundingRecord(self._cluster_id, members[0].node_id, configuration, 1, learner)

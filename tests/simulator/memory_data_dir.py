@@ -12,24 +12,24 @@ class MemoryDataDir:
 
     def __init__(self, node_id, on_step=lambda _step: None):
         self._identity = SavedIdentity(node_id)
-        self._founding = None
+        self._founding_record = None
         self._on_step = on_step
 
     def read_identity(self):
         return self._identity
 
     def read_founding_record(self):
-        return self._founding
+        return self._founding_record
 
     def save_founding_record(self, founding):
         """Record `founding`, replacing any earlier founding record."""
         assert self._identity.cluster_id == 0, "a cluster member never saves a founding record"
         self._on_step("before promise")
-        self._founding = founding
+        self._founding_record = founding
         self._on_step("after promise")
 
     def join_cluster(self, cluster_id):
-        founding = self._founding
+        founding = self._founding_record
         assert founding is None or founding.cluster_id == cluster_id, "the founding record names another cluster"
         assert self._identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
         self._on_step("before join")

@@ -34,7 +34,7 @@ def _do_nothing():
     """The default of `MemoryDirectory.on_open`."""
 
 
-class _Change(NamedTuple):
+class _UnsyncedWrite(NamedTuple):
     """An unsynced write of `data` at `offset` to a finished file. `previous_content` is None for a new file."""
 
     name: str
@@ -53,7 +53,7 @@ class MemoryDirectory(FileSystem):
         self._unsynced_changes = []
         self.never_synced_files = set()
         """Files with content that was never synced."""
-        self._armed_failures = {}
+        self._pending_injected_failures = {}
         self._successes_before_failure = Counter()
         """By operation: the number of calls that still succeed before the armed failure."""
         self.on_open = _do_nothing
@@ -67,25 +67,25 @@ class MemoryDirectory(FileSystem):
 
     # Fault injection and inspection, for tests and the simulator.
 
-    def fail_next(self, operation, when=BEFORE, successes_before_failure=0):
+    def fail_next(self, operation, failure_timing=BEFORE, successes_before_failure=0):
         """Fail one `WRITE`, `COMMIT`, `READ` or `SYNC`, after `successes_before_failure` successful calls.
 
         With `AFTER`, a commit takes effect before it fails.
         """
         assert operation in (WRITE, COMMIT, READ, SYNC)
-        assert when == BEFORE or (operation, when) == (COMMIT, AFTER)
-        self._armed_failures[operation] = when
+        assert failure_timing == BEFORE or (operation, failure_timing) == (COMMIT, AFTER)
+        self._pending_injected_failures[operation] = failure_timing
         self._successes_before_failure[operation] = successes_before_failure
 
     def heal(self):
-        self._armed_failures.clear()
+        self._pending_injected_failures.clear()
 
     def disarm(self, operation):
-        self._armed_failures.pop(operation, None)
+        self._pending_injected_failures.pop(operation, None)
 
     @property
-    def armed_operations(self):
-        return frozenset(self._armed_failures)
+    def operations_set_to_fail(self):
+        return frozenset(self._pending_injected_failures)
 
     def crash(self, rng):
         """Simulate a power failure. Each unfinished or never-synced file is kept, truncated or lost at random."""
@@ -132,13 +132,13 @@ class MemoryDirectory(FileSystem):
         return [name for name in self.snapshot_names if self._is_readable(name)]
 
     def _is_readable(self, name):
-        armed_failures, self._armed_failures = self._armed_failures, {}
+        saved_injected_failures, self._pending_injected_failures = self._pending_injected_failures, {}
         try:
             verify(_MemoryPath(self, name))
         except (Corrupt, NewerFormat):
             return False
         finally:
-            self._armed_failures = armed_failures
+            self._pending_injected_failures = saved_injected_failures
         return True
 
     @property
@@ -155,23 +155,23 @@ class MemoryDirectory(FileSystem):
 
     # Hooks for the file operations.
 
-    def raise_if_failure_armed(self, operation, when=BEFORE):
-        if self.is_full and operation in (WRITE, COMMIT) and when == BEFORE:
+    def raise_if_failure_armed(self, operation, failure_timing=BEFORE):
+        if self.is_full and operation in (WRITE, COMMIT) and failure_timing == BEFORE:
             self.failure_count += 1
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if self._armed_failures.get(operation) == when:
+        if self._pending_injected_failures.get(operation) == failure_timing:
             self._successes_before_failure[operation] -= 1
             if self._successes_before_failure[operation] >= 0:
                 return
-            del self._armed_failures[operation]
+            del self._pending_injected_failures[operation]
             self.failure_count += 1
             self.injected_failures[operation] += 1
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    def record_change(self, name, data, offset):
+    def record_unsynced_write(self, name, data, offset):
         """Record the content of a finished file before `data` is written, so that a crash can revert the write."""
         if not name.endswith(TEMP_SUFFIX):
-            self._unsynced_changes.append(_Change(name, bytes(self.files[name]), data, offset))
+            self._unsynced_changes.append(_UnsyncedWrite(name, bytes(self.files[name]), data, offset))
 
     # The methods of `FileSystem`.
 
@@ -191,14 +191,16 @@ class MemoryDirectory(FileSystem):
     def make_directory(self, _path):
         self.on_open()
 
-    def rename(self, old, new):
+    def rename(self, old_path, new):
         self.raise_if_failure_armed(COMMIT, BEFORE)
-        if old.name not in self.files:
+        if old_path.name not in self.files:
             raise _not_found_error()
         previous_content = self.files.get(new.name)
-        self._unsynced_changes.append(_Change(new.name, None if previous_content is None else bytes(previous_content)))
-        self.files[new.name] = self.files.pop(old.name)
-        if old.name in self.never_synced_files:
+        self._unsynced_changes.append(
+            _UnsyncedWrite(new.name, None if previous_content is None else bytes(previous_content))
+        )
+        self.files[new.name] = self.files.pop(old_path.name)
+        if old_path.name in self.never_synced_files:
             self.never_synced_files.add(new.name)
         self.raise_if_failure_armed(COMMIT, AFTER)
         self.sync_directory(new)
@@ -230,7 +232,7 @@ class _MemoryFile(WritableFile):
                 # A failed append leaves a partial write.
                 _write_at(self._content, data[: len(data) // 2], offset)
             raise
-        self._memory_dir.record_change(self._name, data, offset)
+        self._memory_dir.record_unsynced_write(self._name, data, offset)
         self._memory_dir.never_synced_files.add(self._name)
         _write_at(self._content, data, offset)
         self.size = len(self._content)
@@ -285,12 +287,12 @@ class MemoryMark(MarkFile):
         super().__init__(Path(durable_mark.FILE_NAME), self.directory)
         super().create(initial_slots(DurableMark()))
 
-    def fail_next_write(self, when=BEFORE):
+    def fail_next_write(self, failure_timing=BEFORE):
         """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
-        if when == NEVER:
+        if failure_timing == NEVER:
             self.directory.heal()
         else:
-            self.directory.fail_next(WRITE if when == BEFORE else SYNC)
+            self.directory.fail_next(WRITE if failure_timing == BEFORE else SYNC)
 
     def corrupt_slot(self, slot_index):
         offset = SLOT_OFFSETS[slot_index]

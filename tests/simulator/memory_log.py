@@ -20,10 +20,10 @@ AFTER = "after"
 NEVER = ""
 """When an injected write failure occurs: before the write takes effect, after that, or never."""
 
-LOG_FAMILY, META_FAMILY = "log", "meta"
+LOG_COLUMN_FAMILY, META_COLUMN_FAMILY = "log", "meta"
 
 
-class _Change(NamedTuple):
+class _BatchOperation(NamedTuple):
     """A put if `value` is set. Otherwise a delete of the range [key, end) or, without `end`, of `key` alone."""
 
     family: str
@@ -32,24 +32,24 @@ class _Change(NamedTuple):
     end: bytes | None = None
 
 
-class MemoryBatch(list[_Change]):
+class MemoryBatch(list[_BatchOperation]):
     """rocksdict's `WriteBatch` in memory."""
 
     def put(self, key, value, family):
-        self.append(_Change(family, key, value))
+        self.append(_BatchOperation(family, key, value))
 
     def delete(self, key, family):
-        self.append(_Change(family, key))
+        self.append(_BatchOperation(family, key))
 
     def delete_range(self, first, end, family):
-        self.append(_Change(family, first, end=end))
+        self.append(_BatchOperation(family, first, end=end))
 
 
 class _DiskImage(dict[str, dict[bytes, bytes]]):
     """One state of the disk: the keys of each family."""
 
     def __init__(self):
-        super().__init__({LOG_FAMILY: {}, META_FAMILY: {}})
+        super().__init__({LOG_COLUMN_FAMILY: {}, META_COLUMN_FAMILY: {}})
 
     def copy(self):
         clone = _DiskImage()
@@ -73,31 +73,31 @@ class MemoryDatabase:
     """`RocksDatabase` in memory."""
 
     path = Path("memory")
-    log_family, meta_family = LOG_FAMILY, META_FAMILY
+    log_family, meta_family = LOG_COLUMN_FAMILY, META_COLUMN_FAMILY
 
     def __init__(self):
         self.syncs_take_time = False
         """If True, a synced write returns immediately, and is durable only after `sync`."""
-        self._visible_image = _DiskImage()
+        self._page_cache_image = _DiskImage()
         self._durable_image = _DiskImage()
         self._unsynced_batches = []
         self._durable_batches = []
         """Every batch that has become durable, in order."""
         self._is_open = False
-        self._next_write_failure = NEVER
+        self._next_write_failure_timing = NEVER
 
     # Fault injection and inspection, for tests and the simulator.
 
-    def fail_next_write(self, when=BEFORE):
+    def fail_next_write(self, failure_timing=BEFORE):
         """Make the next write raise DiskFailed, `BEFORE` or `AFTER` it takes effect. `NEVER` disarms the failure."""
-        assert when in (BEFORE, AFTER, NEVER)
-        self._next_write_failure = when
+        assert failure_timing in (BEFORE, AFTER, NEVER)
+        self._next_write_failure_timing = failure_timing
 
     def crash(self, surviving=0):
         """Simulate a power failure, which keeps only the first `surviving` unsynced batches and closes the database."""
         for batch in self._unsynced_batches[:surviving]:
             self._make_durable(batch)
-        self._visible_image = self._durable_image.copy()
+        self._page_cache_image = self._durable_image.copy()
         self._unsynced_batches.clear()
         self.close()
 
@@ -116,27 +116,27 @@ class MemoryDatabase:
         """Number of batches that became durable so far."""
         return len(self._durable_batches)
 
-    def copy_at(self, batch_count):
+    def copy_at_batch_count(self, batch_count):
         """Return a copy of the database as it was when `batch_count` batches had become durable."""
         clone = MemoryDatabase()
         for batch in self._durable_batches[:batch_count]:
             clone._make_durable(batch)
-        clone._visible_image = clone._durable_image.copy()
+        clone._page_cache_image = clone._durable_image.copy()
         return clone
 
     @property
     def entries(self):
         """The stored log entries by key, including unsynced entries."""
-        return self._visible_image[LOG_FAMILY]
+        return self._page_cache_image[LOG_COLUMN_FAMILY]
 
     def corrupt_entry(self, key, data):
         """Overwrite the stored log entry at `key` with `data`."""
-        for image in (self._visible_image, self._durable_image):
-            image[LOG_FAMILY][key] = data
+        for disk_image in (self._page_cache_image, self._durable_image):
+            disk_image[LOG_COLUMN_FAMILY][key] = data
 
     def delete_meta(self, key):
-        for image in (self._visible_image, self._durable_image):
-            del image[META_FAMILY][key]
+        for image in (self._page_cache_image, self._durable_image):
+            del image[META_COLUMN_FAMILY][key]
 
     # The methods of `RocksDatabase`.
 
@@ -149,22 +149,22 @@ class MemoryDatabase:
 
     def write(self, batch, *, synced):
         assert self._is_open, "the database is not open"
-        failure, self._next_write_failure = self._next_write_failure, NEVER
-        if failure != BEFORE:
-            self._visible_image.apply(batch)
+        failure_timing, self._next_write_failure_timing = self._next_write_failure_timing, NEVER
+        if failure_timing != BEFORE:
+            self._page_cache_image.apply(batch)
             self._unsynced_batches.append(batch)
-        if failure:
+        if failure_timing:
             raise DiskFailed("injected disk failure")
         if synced and not self.syncs_take_time:
             self.sync()
 
     def get(self, key):
         assert self._is_open, "the database is not open"
-        return self._visible_image[self.log_family].get(key)
+        return self._page_cache_image[self.log_family].get(key)
 
     def get_meta(self, key):
         assert self._is_open, "the database is not open"
-        return self._visible_image[self.meta_family].get(key)
+        return self._page_cache_image[self.meta_family].get(key)
 
     def scan(self, first):
         yield from sorted(item for item in self.entries.items() if item[0] >= first)
@@ -174,9 +174,9 @@ class MemoryDatabase:
 
     def set_aside(self):
         batch = self.batch()
-        for family in (LOG_FAMILY, META_FAMILY):
+        for family in (LOG_COLUMN_FAMILY, META_COLUMN_FAMILY):
             batch.delete_range(b"", b"\xff" * 9, family)
-        self._visible_image.apply(batch)
+        self._page_cache_image.apply(batch)
         self._unsynced_batches.append(batch)
         self.sync()
 

@@ -37,7 +37,7 @@ class Nemesis:
 
     def __init__(
         self,
-        schedule,
+        scheduler,
         make_rng,
         nodes,
         network,
@@ -52,7 +52,7 @@ class Nemesis:
         self.injected_faults = []
         self.planned_faults = ()
         self.client_partitions = set()
-        self._schedule = schedule
+        self._schedule = scheduler
         self._make_rng = make_rng
         self._nodes = nodes
         self._network = network
@@ -62,8 +62,8 @@ class Nemesis:
         self._revoke_access = revoke_access if settings.access_keys else None
         self._member_changes = member_changes if settings.member_changes else None
         self._rolling_upgrade = rolling_upgrade if settings.rolling_upgrade else None
-        self._snapshot_faults = SnapshotFaults(schedule, nodes, network)
-        self._full_disks = FullDisks(schedule, nodes)
+        self._snapshot_faults = SnapshotFaults(scheduler, nodes, network)
+        self._full_disks = FullDisks(scheduler, nodes)
         self._selected_fault_numbers = selected_fault_numbers
         self._trace = trace
         self._running = True
@@ -215,15 +215,17 @@ class Nemesis:
         if not node.is_up:
             return NO_TARGET
         node.disk.hang(self._schedule.now)
-        return f"node {node.node_id} until {node.disk.hangs_until / SECOND:.3f} s"
+        return f"node {node.node_id} until {node.disk.sync_hangs_until / SECOND:.3f} s"
 
     def _fail_disk(self):
         node = self._choose_victim()
         if not node.is_up:
             return NO_TARGET
-        mark_failure = self._rng.choice((BEFORE, AFTER)) if self._rng.random() < MARK_WRITE_FAILURE_CHANCE else NEVER
-        node.disk.fail_next_write(mark_failure)
-        return f"node {node.node_id}, at its next write{'' if mark_failure == NEVER else ' of the mark'}"
+        mark_failure_timing = (
+            self._rng.choice((BEFORE, AFTER)) if self._rng.random() < MARK_WRITE_FAILURE_CHANCE else NEVER
+        )
+        node.disk.fail_next_write(mark_failure_timing)
+        return f"node {node.node_id}, at its next write{'' if mark_failure_timing == NEVER else ' of the mark'}"
 
     def _low_space(self):
         """Report low disk space on one node, or occasionally on all. Writes still succeed."""
@@ -261,8 +263,10 @@ class Nemesis:
         """Whether only a minority would be without state. A node without state cannot become leader."""
         if self._member_changes is not None:
             return self._member_changes.can_lose_state()
-        stateless_peer_count = sum(not other.disk.has_recoverable_state for other in self._nodes if other is not node)
-        return stateless_peer_count + 1 <= (len(self._nodes) - 1) // 2
+        peers_without_state_count = sum(
+            not other.disk.has_recoverable_state for other in self._nodes if other is not node
+        )
+        return peers_without_state_count + 1 <= (len(self._nodes) - 1) // 2
 
     # ---------------------------------------------------------------- members
 
@@ -298,7 +302,7 @@ class Nemesis:
         node = self._choose_victim()
         if not node.is_up:
             return NO_TARGET
-        node.disk.fail_next_snapshot()
+        node.disk.fail_next_snapshot_write()
         return f"node {node.node_id}, at the next snapshot that it writes"
 
     def _fail_snapshot_read(self):
@@ -319,11 +323,11 @@ class Nemesis:
         return f"client {client} from node {node.node_id}"
 
     def _isolate(self):
-        inward, outward = self._rng.choice(((True, True), (True, True), (True, False), (False, True)))
-        node, should_reset = self._choose_victim(), self._should_reset_connections()
-        self._network.isolate(node.node_id, inward, outward, should_reset)
-        directions = "both ways" if inward and outward else "inward" if inward else "outward"
-        return f"node {node.node_id} {directions}{_describe_reset(should_reset)}"
+        blocks_inbound, blocks_outbound = self._rng.choice(((True, True), (True, True), (True, False), (False, True)))
+        node, should_reset_connections = self._choose_victim(), self._should_reset_connections()
+        self._network.isolate(node.node_id, blocks_inbound, blocks_outbound, should_reset_connections)
+        directions = "both ways" if blocks_inbound and blocks_outbound else "inward" if blocks_inbound else "outward"
+        return f"node {node.node_id} {directions}{_describe_reset(should_reset_connections)}"
 
     def _isolate_leader(self):
         """Isolate the leader from its peers for about one to ten election timeouts. Clients can still reach it."""
@@ -351,14 +355,16 @@ class Nemesis:
                 node.transfer_leadership(target_id)
 
     def _partition(self):
-        side = frozenset(self._rng.sample(self._node_ids(), self._rng.randint(1, len(self._nodes) - 1)))
+        partitioned_node_ids = frozenset(self._rng.sample(self._node_ids(), self._rng.randint(1, len(self._nodes) - 1)))
         should_reset = self._should_reset_connections()
-        self._network.partition(side, should_reset)
-        return f"{sorted(side)} from the others{_describe_reset(should_reset)}"
+        self._network.partition(partitioned_node_ids, should_reset)
+        return f"{sorted(partitioned_node_ids)} from the others{_describe_reset(should_reset)}"
 
     def _ring(self):
-        node_pairs, distances = ring_partition(node_ids := self._shuffled_node_ids())
-        return f"each node reaches those {distances} away in {node_ids}{self._keep_only_links(node_pairs)}"
+        node_pairs, reachable_ring_distances = ring_partition(node_ids := self._shuffled_node_ids())
+        return (
+            f"each node reaches those {reachable_ring_distances} away in {node_ids}{self._keep_only_links(node_pairs)}"
+        )
 
     def _bridge(self):
         node_pairs, sides = bridge_partition(node_ids := self._shuffled_node_ids())
@@ -366,7 +372,7 @@ class Nemesis:
 
     def _keep_only_links(self, node_pairs):
         should_reset = self._should_reset_connections()
-        self._network.keep_only_links(node_pairs, should_reset)
+        self._network.cut_all_links_except(node_pairs, should_reset)
         return _describe_reset(should_reset)
 
     def _shuffled_node_ids(self):
@@ -410,21 +416,25 @@ class Nemesis:
         return f"{links_text} for {duration_us / SECOND:.3f} s"
 
     def _degrade_network(self):
-        choice = self._rng.choice
-        loss, duplication, reordering = choice((0.0, 0.02, 0.2)), choice((0.0, 0.05, 0.2)), choice((0.0, 0.05, 0.2))
-        max_extra_delay_us = choice((0, 5 * MS, 150 * MS))
-        if not (loss or duplication or reordering or max_extra_delay_us):
-            loss = 0.1
-        self._network.degrade(loss, duplication, reordering, max_extra_delay_us)
+        random_choice = self._rng.choice
+        drop_chance, duplicate_chance, reorder_chance = (
+            random_choice((0.0, 0.02, 0.2)),
+            random_choice((0.0, 0.05, 0.2)),
+            random_choice((0.0, 0.05, 0.2)),
+        )
+        max_extra_delay_us = random_choice((0, 5 * MS, 150 * MS))
+        if not (drop_chance or duplicate_chance or reorder_chance or max_extra_delay_us):
+            drop_chance = 0.1
+        self._network.degrade(drop_chance, duplicate_chance, reorder_chance, max_extra_delay_us)
         return (
-            f"loss {loss}, duplication {duplication}, reordering {reordering}, "
+            f"loss {drop_chance}, duplication {duplicate_chance}, reordering {reorder_chance}, "
             f"up to {max_extra_delay_us / MS:.0f} ms late"
         )
 
     def _heal(self):
         self._network.heal()
         self.client_partitions.clear()
-        self._full_disks.free_all()
+        self._full_disks.free_space_on_all_disks()
         for node in self._nodes:
             node.disk.heal()
         return "links and disks"

@@ -5,7 +5,7 @@ A link delays every frame, and may also drop, duplicate or reorder frames. In ad
 - *cut*: it silently drops everything.
 - *clogged*: it delivers nothing for a while, and then everything at once.
 - *down*: it rejects frames, like a TCP connection whose remote end is gone. A link also rejects frames while more than
-  `LANE_MAX_FRAMES` of a lane are in flight. The sender is notified of a rejection immediately.
+  `MAX_IN_FLIGHT_FRAMES_PER_LANE` of a lane are in flight. The sender is notified of a rejection immediately.
 
 When a link goes down, its sender is notified a little later, and again after each refused connection attempt. When a
 host vanishes, there is no notification. Frames are bytes, so a message that cannot be serialized cannot be sent.
@@ -18,7 +18,7 @@ from collections import Counter
 
 from tests.simulator.schedule import MS
 
-LANE_MAX_FRAMES = 96
+MAX_IN_FLIGHT_FRAMES_PER_LANE = 96
 """The maximum number of frames in flight on one lane of a link."""
 
 RECONNECT_MIN_DELAY_US = 20 * MS
@@ -63,15 +63,15 @@ class Link:
 class Network:
     """The links between all nodes. `counts` records what happened to the frames.
 
-    `deliver(receiver, frame)` is called when a frame arrives. `on_closed(sender, receiver)` is called when a connection
-    closes or a connection attempt fails.
+    `deliver_frame(receiver, frame)` is called when a frame arrives. `on_connection_closed(sender, receiver)` is called
+    when a connection closes or a connection attempt fails.
     """
 
-    def __init__(self, schedule, rng, node_ids, deliver, on_closed=lambda _sender, _receiver: None):
-        self._schedule = schedule
+    def __init__(self, scheduler, rng, node_ids, deliver_frame, on_connection_closed=lambda _sender, _receiver: None):
+        self._schedule = scheduler
         self._rng = rng
-        self._deliver = deliver
-        self._on_closed = on_closed
+        self._deliver_frame = deliver_frame
+        self._on_connection_closed = on_connection_closed
         self._latency_us = rng.choice((100, 300, 1 * MS, 10 * MS))
         self.links = {(sender, receiver): Link() for sender in node_ids for receiver in node_ids if sender != receiver}
         self._node_ids = list(node_ids)
@@ -88,14 +88,14 @@ class Network:
     def send(self, sender, receiver, frame, lane=0):
         """Send a frame on lane 0 or 1. Returns False if the link rejects it."""
         link = self.links[sender, receiver]
-        if self._is_down((sender, receiver)) or link.in_flight[lane] >= LANE_MAX_FRAMES:
+        if self._is_link_down((sender, receiver)) or link.in_flight[lane] >= MAX_IN_FLIGHT_FRAMES_PER_LANE:
             self.counts["frames_rejected"] += 1
             return False
         self.counts["sent"] += 1
-        dropped = not link.is_cut and link.drop_chance > 0 and self._rng.random() < link.drop_chance
-        if link.is_cut or dropped:
+        is_randomly_dropped = not link.is_cut and link.drop_chance > 0 and self._rng.random() < link.drop_chance
+        if link.is_cut or is_randomly_dropped:
             self.counts["lost"] += 1
-            self.counts["dropped"] += dropped
+            self.counts["dropped"] += is_randomly_dropped
             return True
         if link.is_clogged:
             self.counts["clogged"] += 1
@@ -109,11 +109,11 @@ class Network:
         return True
 
     def _transmit(self, link, receiver, frame, lane):
-        latency = self._latency_us + self._rng.expovariate(1 / self._latency_us) / 2
+        latency_us = self._latency_us + self._rng.expovariate(1 / self._latency_us) / 2
         if link.max_extra_delay_us:
-            latency += self._rng.randrange(link.max_extra_delay_us)
+            latency_us += self._rng.randrange(link.max_extra_delay_us)
             self.counts["delayed"] += 1
-        arrives_at = self._schedule.now + round(latency)
+        arrives_at = self._schedule.now + round(latency_us)
         if link.reorder_chance and self._rng.random() < link.reorder_chance:
             self.counts["reordered"] += 1
             arrives_at += self._rng.randrange(50 * MS)
@@ -127,14 +127,14 @@ class Network:
         if link.is_cut:
             self.counts["lost"] += 1
         else:
-            self._deliver(receiver, frame)
+            self._deliver_frame(receiver, frame)
 
-    def _unclog(self, pair):
-        link = self.links[pair]
+    def _release_held_frames(self, link_node_ids):
+        link = self.links[link_node_ids]
         frames, link.clogged_frames, link.is_clogged = link.clogged_frames, [], False
         for frame, lane in frames:
             link.in_flight[lane] -= 1
-            self._transmit(link, pair[1], frame, lane)
+            self._transmit(link, link_node_ids[1], frame, lane)
 
     # ---------------------------------------------------------------- connections
 
@@ -149,7 +149,7 @@ class Network:
                 if pair[1] == node_id:
                     self._disconnect(pair)
 
-    def _is_down(self, pair):
+    def _is_link_down(self, pair):
         return self.links[pair].is_down or pair[1] in self._stopped_node_ids
 
     def _disconnect(self, pair):
@@ -160,11 +160,15 @@ class Network:
             detection_delay_us, self._retry_connect, pair, link.disconnect_count, RECONNECT_MIN_DELAY_US
         )
 
-    def _retry_connect(self, pair, disconnect_count, pause_us):
-        if disconnect_count == self.links[pair].disconnect_count and self._is_down(pair):
-            self._on_closed(*pair)
+    def _retry_connect(self, pair, disconnect_count, retry_delay_us):
+        if disconnect_count == self.links[pair].disconnect_count and self._is_link_down(pair):
+            self._on_connection_closed(*pair)
             self._schedule.after(
-                pause_us, self._retry_connect, pair, disconnect_count, min(2 * pause_us, RECONNECT_MAX_DELAY_US)
+                retry_delay_us,
+                self._retry_connect,
+                pair,
+                disconnect_count,
+                min(2 * retry_delay_us, RECONNECT_MAX_DELAY_US),
             )
 
     def _sever(self, pair, reset):
@@ -181,7 +185,7 @@ class Network:
 
     def _heal_link(self, pair):
         self.links[pair].heal()
-        self._unclog(pair)
+        self._release_held_frames(pair)
 
     def isolate(self, node_id, inward, outward, reset):
         """Sever the node's `inward` and `outward` links. With `reset`, senders are notified; otherwise it is silent."""
@@ -197,13 +201,13 @@ class Network:
     def cut(self, sender, receiver, reset):
         self._sever((sender, receiver), reset)
 
-    def interrupt(self, pairs, duration_us):
+    def interrupt(self, node_id_pairs, duration_us):
         """Reset the connections of these pairs, and reject new connections for `duration_us`."""
-        for pair in pairs:
+        for pair in node_id_pairs:
             self._sever(pair, reset=True)
             self._schedule.after(duration_us, self._heal_link, pair)
 
-    def keep_only_links(self, pairs, reset):
+    def cut_all_links_except(self, pairs, reset):
         """Sever all links except those between the two nodes of each pair."""
         for pair in self.links:
             if frozenset(pair) not in pairs:
@@ -212,7 +216,7 @@ class Network:
     def clog(self, pairs, duration_us):
         for pair in pairs:
             self.links[pair].is_clogged = True
-            self._schedule.after(duration_us, self._unclog, pair)
+            self._schedule.after(duration_us, self._release_held_frames, pair)
 
     def partition(self, side_node_ids, reset):
         """Sever all links between the nodes in `side_node_ids` and the other nodes."""

@@ -65,7 +65,7 @@ from tests.simulator.slow_jobs import make_job_starter
 from tests.simulator.snapshot_steps import SnapshotSteps
 from tests.simulator.wall_clock import WallClock
 
-_BULK_MESSAGES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
+_BULK_MESSAGE_TYPES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
 _NO_SEND_FAILURES = []
 _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
@@ -77,8 +77,8 @@ class Node:
         self.node_id = node_id = member.node_id
         self.address, self.client_address = member.raft_addr, member.client_addr
         self.founding = founding
-        self.has_slow_jobs = True
-        self._started_jobs = []
+        self.has_slow_background_jobs = True
+        self._background_jobs = []
         """Keeps every background job alive, so that garbage collection cannot affect the run."""
         self.removal_reason = ""
         """Why the node has stopped permanently. Empty if it can start again."""
@@ -88,10 +88,10 @@ class Node:
         """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
         self.previous_node_ids = () if predecessor is None else (predecessor.node_id, *predecessor.previous_node_ids)
         """The earlier node IDs of this data directory."""
-        self.disk = Disk(rng, self._on_durable) if predecessor is None else predecessor.disk
+        self.disk = Disk(rng, self._on_log_change_durable) if predecessor is None else predecessor.disk
         if predecessor is not None:
-            self.disk.on_durable = self._on_durable
-            purged_index, entry_terms = self.disk.prepare_for_new_id(predecessor.node_id, founding.cluster_id)
+            self.disk.on_durable = self._on_log_change_durable
+            purged_index, entry_terms = self.disk.prepare_for_new_node_id(predecessor.node_id, founding.cluster_id)
             env.report_fact(DiskInherited(node_id, predecessor.node_id, purged_index, entry_terms))
         self.is_up = self.is_serving = False
         """Whether the node is running, and whether its client port is open."""
@@ -112,7 +112,7 @@ class Node:
         self._rng = rng
         self._clock = MonotonicClock(env.schedule, rng, drift_ppm)
         self._processes = {}
-        self._last_arrival_at = {}
+        self._last_ipc_arrival_times = {}
         self._peer_addresses = {}
         """By node ID: the address of each peer that consensus has requested a link to."""
         self._kv_server = None
@@ -141,8 +141,8 @@ class Node:
         """The accumulated drift of the node's monotonic clock."""
         return self._clock.error_ms()
 
-    def _count_effect(self, effect):
-        self.counts[effect] += 1
+    def _increment_coverage_counter(self, counter_name):
+        self.counts[counter_name] += 1
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -157,11 +157,11 @@ class Node:
         env.report_fact(NodeBooted(self.node_id, self.boot_epoch))
         self.read_only = self.disk.disk_full_generation > 0
         if self.read_only:
-            self._count_effect("started_read_only")
+            self._increment_coverage_counter("started_read_only")
             env.report_fact(StartedReadOnly(self.node_id))
         boot_info = Boot(config, identity, self.founding, 1, self.read_only, self.previous_node_ids)
         snapshot_files = SnapshotFiles(self._open_snapshot_dir(), Counter(), read_only=self.read_only)
-        start_job = make_job_starter(self._rng, self._started_jobs, lambda: self.has_slow_jobs)
+        start_job = make_job_starter(self._rng, self._background_jobs, lambda: self.has_slow_background_jobs)
         kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
         self._kv_server = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, start_job)
         if self.old_feature_level:
@@ -175,14 +175,14 @@ class Node:
         disk = self.disk
         log_writer = LogWriter(boot_info, disk, disk.mark, snapshot_io, null_stopwatch, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv_server}
-        self._last_arrival_at, self._peer_addresses = {}, {}
+        self._last_ipc_arrival_times, self._peer_addresses = {}, {}
         self.role, self.low_space = _STARTING_ROLE, False
         self._processes = {
             name: Process(env.schedule, self._rng, self._clock, handler, name, self._route_outbox)
             for name, handler in handlers.items()
         }
         for name, process in self._processes.items():
-            process.on_delayed_by_pause = partial(self._count_effect, f"paused {name}")
+            process.on_delayed_by_pause = partial(self._increment_coverage_counter, f"paused {name}")
             if self.on_history_conflict is not None:
                 process.on_history_conflict = partial(self.on_history_conflict, self)
         log_writer_process = self._processes[LOG]
@@ -192,12 +192,12 @@ class Node:
             lambda: disk.is_busy,
         )
         for process in (log_writer_process, self._processes[KV]):
-            process.is_failure_expected, process.on_exit = disk.has_failed, self._on_process_exit
+            process.is_disk_failure_expected, process.on_exit = disk.has_failed, self._on_process_exit
         self._processes[KV].on_state_lost = self.snapshot_steps.on_state_lost
         self._processes[CONSENSUS].on_receive = self._on_consensus_receive
         if env.assign_new_id is not None:
             for process in self._processes.values():
-                process.on_identity_error = self._on_identity_error
+                process.on_removal_or_state_loss = self._on_removal_or_state_loss
         env.network.start(self.node_id)
         for process in self._processes.values():
             process.start(self._rng.randrange(1, 100 * MS))
@@ -208,7 +208,7 @@ class Node:
         env = self._env
         env.trace.add(env.schedule.now, "crash", self.node_id)
         self.is_up = self.is_serving = False
-        self._count_effect("crashed")
+        self._increment_coverage_counter("crashed")
         for process in self._processes.values():
             process.is_alive = False
         env.network.stop(self.node_id)
@@ -216,7 +216,7 @@ class Node:
         self.snapshot_steps.on_node_stopped()
         self.disk.crash()
 
-    def _on_identity_error(self, error):
+    def _on_removal_or_state_loss(self, error):
         env = self._env
         env.trace.add(env.schedule.now, "left", self.node_id, type(error).__name__)
         if isinstance(error, RemovedFromCluster):
@@ -237,7 +237,7 @@ class Node:
         if self.is_up:
             self._env.trace.add(self._env.schedule.now, "kill", self.node_id, process_name)
             self._processes[process_name].is_alive = False
-            self._count_effect(f"killed {process_name}")
+            self._increment_coverage_counter(f"killed {process_name}")
             self._on_process_exit()
 
     def _on_process_exit(self):
@@ -263,10 +263,10 @@ class Node:
         consensus = self._consensus
         if self.is_up:
 
-            def step(now):
+            def start_transfer(now):
                 self.counts["leadership_transfers"] += consensus.transfer_leadership(target_id, now)
 
-            self._processes[CONSENSUS].run_callback(step)
+            self._processes[CONSENSUS].run_callback(start_transfer)
 
     def resume(self):
         if self.is_up:
@@ -275,7 +275,7 @@ class Node:
 
     # ---------------------------------------------------------------- disk
 
-    def _on_durable(self, change):
+    def _on_log_change_durable(self, change):
         if isinstance(change, local.Write):
             self._env.report_fact(WriteSynced(self.node_id, change))
         else:
@@ -292,16 +292,16 @@ class Node:
     def receive_from_peer(self, frame):
         if self.is_up:
             header, message = peer.unpack(frame)
-            edge = PROBES if isinstance(message, peer.NodeInfo) else PEERS
+            input_channel = PROBES if isinstance(message, peer.NodeInfo) else PEERS
             # The envelope of a probe is the requester's ID. The envelope of its reply is the probed address.
             envelope = message.raft_addr if isinstance(message, peer.NodeInfo) else str(header.sender)
-            self._processes[CONSENSUS].deliver([(edge, FromPeer((envelope.encode(),), header, message))])
+            self._processes[CONSENSUS].deliver([(input_channel, FromPeer((envelope.encode(),), header, message))])
 
     def link_down(self, peer_id):
         """The connection to another node was closed or refused."""
         if self.is_up and peer_id in self._peer_addresses:
             self._env.trace.add(self._env.schedule.now, "link down", self.node_id, peer_id)
-            self._count_effect("links_down")
+            self._increment_coverage_counter("links_down")
             self._processes[CONSENSUS].deliver([(LINKS, LinkDown(peer_id))])
 
     def receive_from_client(self, envelope, body):
@@ -316,7 +316,7 @@ class Node:
     def _route_outbox(self, sender_name, outbox):
         """Send every message in a process's outbox. Returns the send failures, each with the edge that reports it."""
         local_messages = {}
-        client_failures = {}
+        send_failure_by_client = {}
         send_failures = _NO_SEND_FAILURES
         for edge, message in outbox:
             if edge in self._processes:
@@ -328,7 +328,7 @@ class Node:
                 elif not self._send_to_peer(message):
                     send_failures = [*send_failures, (LINKS, SendFailed(*message))]
             elif edge == CLIENTS:
-                self._send_to_client(message, client_failures)
+                self._send_to_client(message, send_failure_by_client)
             elif edge == PROBES:
                 self._send_probe(message)
             elif edge == PEERS:
@@ -339,32 +339,32 @@ class Node:
         for edge, messages in local_messages.items():
             self._send_to_process(sender_name, edge, messages)
         return (
-            [*send_failures, *((CLIENTS, failure) for failure in client_failures.values())]
-            if client_failures
+            [*send_failures, *((CLIENTS, failure) for failure in send_failure_by_client.values())]
+            if send_failure_by_client
             else send_failures
         )
 
     def _report_local_message(self, sender_name, edge, message):
-        report_fact = self._env.report_fact
+        report_to_checker = self._env.report_fact
         if isinstance(message, local.Write):
             self.counts["truncations"] += message.truncate_from > 0
             self.counts["entries_with_skewed_time"] += any(map(self.wall_clock.is_entry_time_skewed, message.entries))
-            report_fact(WriteIssued(self.node_id, message))
+            report_to_checker(WriteIssued(self.node_id, message))
         elif isinstance(message, local.Role) and edge == KV:
             self.role = message
             self._env.trace.add(self._env.schedule.now, "role", self.node_id, *message[:3])
-            report_fact(RoleReported(self.node_id, message))
+            report_to_checker(RoleReported(self.node_id, message))
         elif isinstance(message, local.Committed):
             if message.entries:
                 self.counts["read_only_commits"] += self.read_only
-                report_fact(EntriesDelivered(self.node_id, message.entries))
+                report_to_checker(EntriesDelivered(self.node_id, message.entries))
         elif isinstance(message, local.Applied) and sender_name == KV:
-            report_fact(EntriesApplied(self.node_id, message.index))
+            report_to_checker(EntriesApplied(self.node_id, message.index))
         elif isinstance(message, local.ReadIndex):
-            report_fact(ReadIndexRequested(self.node_id, message.id))
+            report_to_checker(ReadIndexRequested(self.node_id, message.id))
         elif isinstance(message, local.ReadReady):
             self.counts["read_indexes_rejected" if message.index < 0 else "reads_confirmed"] += 1
-            report_fact(ReadIndexReturned(self.node_id, message.id, message.index))
+            report_to_checker(ReadIndexReturned(self.node_id, message.id, message.index))
         elif isinstance(message, local.LogChunk):
             self.counts["log_chunks"] += 1
         elif isinstance(message, local.DiskSpaceStatus):
@@ -383,8 +383,10 @@ class Node:
         frame = local.pack(self.boot_epoch, messages)
         now = self._env.schedule.now
         self._env.trace.add(now, "local", self.node_id, sender_name, edge, crc32(frame), payload=messages)
-        arrives_at = max(now + 30 + int(self._rng.random() * 100), self._last_arrival_at.get((sender_name, edge), 0))
-        self._last_arrival_at[sender_name, edge] = arrives_at
+        arrives_at = max(
+            now + 30 + int(self._rng.random() * 100), self._last_ipc_arrival_times.get((sender_name, edge), 0)
+        )
+        self._last_ipc_arrival_times[sender_name, edge] = arrives_at
         self._env.schedule.at(arrives_at, self._deliver_to_process, self._processes[edge], sender_name, frame)
 
     @staticmethod
@@ -403,8 +405,8 @@ class Node:
         self.counts["timeout_now_sent"] += isinstance(message, peer.TimeoutNow)
         self.counts["transfer_campaigns"] += isinstance(message, peer.RequestVote) and message.transfer
         frame = peer.pack(header, message)
-        lane = 1 if isinstance(message, _BULK_MESSAGES) else 0
-        was_accepted = env.network.send(self.node_id, receiver, frame, lane)
+        lane_index = 1 if isinstance(message, _BULK_MESSAGE_TYPES) else 0
+        was_accepted = env.network.send(self.node_id, receiver, frame, lane_index)
         env.trace.add(
             env.schedule.now,
             "peer",

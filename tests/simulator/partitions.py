@@ -7,24 +7,24 @@ def ring_partition(node_ids):
     Each node reaches its nearest neighbours on both sides of the ring `node_ids` and, if necessary, the opposite node.
     Every node thus reaches a majority, and no two nodes reach the same majority.
     """
-    node_count, half_count = len(node_ids), len(node_ids) // 2
-    distances = set(range(1, half_count // 2 + 1))
-    if half_count % 2:
+    node_count, half_node_count = len(node_ids), len(node_ids) // 2
+    reachable_distances = set(range(1, half_node_count // 2 + 1))
+    if half_node_count % 2:
         # With seven nodes there is no opposite node. Links are symmetric, so add one neighbour on each side.
-        distances.add(half_count if node_count % 2 == 0 else half_count // 2 + 1)
+        reachable_distances.add(half_node_count if node_count % 2 == 0 else half_node_count // 2 + 1)
     connected_pairs = {
         frozenset((node_ids[index], node_ids[(index + distance) % node_count]))
         for index in range(node_count)
-        for distance in distances
+        for distance in reachable_distances
     }
-    return connected_pairs, sorted(distances)
+    return connected_pairs, sorted(reachable_distances)
 
 
 def bridge_partition(node_ids):
     """Return the connected pairs and the two sides of a partition that only the first node of `node_ids` bridges."""
-    bridge_node, *others = node_ids
-    half_count = len(others) // 2
-    sides = (others[:half_count], others[half_count:])
+    bridge_node, *non_bridge_nodes = node_ids
+    half_count = len(non_bridge_nodes) // 2
+    sides = (non_bridge_nodes[:half_count], non_bridge_nodes[half_count:])
     connected_pairs = {
         frozenset((first_node, second_node))
         for side in sides

@@ -20,7 +20,7 @@ from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost, Remov
 from tests.simulator.schedule import MS, SECOND
 
 MAX_MESSAGES_PER_ITERATION = 1_000
-CALLBACK_EDGE = "step"
+CALLBACK_CHANNEL = "step"
 IDLE_ITERATION_DELAY_US = 50
 """The delay of a timer that is still due after an iteration without output."""
 
@@ -30,8 +30,8 @@ class MonotonicClock:
 
     __slots__ = ("_offset_us", "_rate_ppm", "_schedule")
 
-    def __init__(self, schedule, rng, drift_ppm=0):
-        self._schedule = schedule
+    def __init__(self, scheduler, rng, drift_ppm=0):
+        self._schedule = scheduler
         self._offset_us = rng.randrange(1_000_000 * SECOND)
         self._rate_ppm = 1_000_000 + rng.randint(-drift_ppm, drift_ppm)
 
@@ -49,17 +49,20 @@ class MonotonicClock:
 
 
 class Process:
-    """Drives one handler. `emit(name, outbox)` sends its output, and returns (edge, failure) for each failed send."""
+    """Drives one handler.
 
-    def __init__(self, schedule, rng, clock, handler, name, emit):
+    `send_outbox(name, outbox)` sends its output, and returns (edge, failure) for each failed send.
+    """
+
+    def __init__(self, scheduler, rng, clock, handler, name, send_outbox):
         self.name = name
         self.handler = handler
         self.is_alive = True
-        self._schedule = schedule
-        self._schedule_rank = schedule.new_rank()
+        self._schedule = scheduler
+        self._event_tiebreak_rank = scheduler.new_rank()
         self._rng = rng
         self._clock = clock
-        self._send_outbox = emit
+        self._send_outbox = send_outbox
         self._incoming_messages = deque()
         """(arrival time, edge, message) of each incoming message."""
         self._next_iteration_at = None
@@ -78,11 +81,11 @@ class Process:
         """Called when the process exits because its disk has failed or its state is lost."""
         self.on_state_lost = lambda: None
         """Called before `on_exit` if the state is lost."""
-        self.on_identity_error = None
+        self.on_removal_or_state_loss = None
         """Called when the node was removed or has lost Raft state. If None, that error fails the run."""
         self.on_history_conflict = None
         """Called when the process exits with HistoryConflict. If None, that error fails the run."""
-        self.is_failure_expected = lambda: False
+        self.is_disk_failure_expected = lambda: False
         """Returns whether a disk failure was injected. Any other handler error is a product bug, and fails the run."""
         self.on_receive = None
         """Called with each (edge, message) just before the handler receives it."""
@@ -107,12 +110,12 @@ class Process:
             arrives_at = self._schedule.now + 10 + int(self._rng.random() * 40)
             if self._incoming_messages:
                 arrives_at = max(arrives_at, self._incoming_messages[-1][0])
-            self._incoming_messages.extend([(arrives_at, *edge_and_message) for edge_and_message in messages])
+            self._incoming_messages.extend([(arrives_at, *channel_and_message) for channel_and_message in messages])
             self._request_iteration(arrives_at)
 
     def run_callback(self, callback):
         """Run `callback(now)` in one of the process's iterations, queued like a message."""
-        self.deliver([(CALLBACK_EDGE, callback)])
+        self.deliver([(CALLBACK_CHANNEL, callback)])
 
     def pause(self):
         self._paused = True
@@ -122,17 +125,19 @@ class Process:
         self._next_iteration_at = None
         self._request_iteration(self._schedule.now)
 
-    def _request_iteration(self, iteration_at):
+    def _request_iteration(self, iteration_time_us):
         if not self._started or self._paused or self._has_pending_output:
             if self._paused:
                 self.on_delayed_by_pause()
             return
-        if self._next_iteration_at is None or iteration_at < self._next_iteration_at:
-            self._next_iteration_at = iteration_at
-            self._schedule.at_with_rank(iteration_at, self._schedule_rank, self._run_iteration, iteration_at)
+        if self._next_iteration_at is None or iteration_time_us < self._next_iteration_at:
+            self._next_iteration_at = iteration_time_us
+            self._schedule.at_with_rank(
+                iteration_time_us, self._event_tiebreak_rank, self._run_iteration, iteration_time_us
+            )
 
-    def _run_iteration(self, planned_at):
-        if planned_at != self._next_iteration_at or not self.is_alive:
+    def _run_iteration(self, scheduled_time_us):
+        if scheduled_time_us != self._next_iteration_at or not self.is_alive:
             return
         if self._paused:
             self.on_delayed_by_pause()
@@ -146,13 +151,13 @@ class Process:
         for _ in range(min(MAX_MESSAGES_PER_ITERATION, len(queue))):
             if queue[0][0] > virtual_now_us:
                 return
-            _, edge, message = queue.popleft()
-            if edge == CALLBACK_EDGE:
+            _, input_channel, message = queue.popleft()
+            if input_channel == CALLBACK_CHANNEL:
                 message(now)
                 continue
             if self.on_receive is not None:
-                self.on_receive(edge, message)
-            self.handler.receive(edge, message, now)
+                self.on_receive(input_channel, message)
+            self.handler.receive(input_channel, message, now)
 
     def _call_handler(self, callback):
         try:
@@ -160,9 +165,9 @@ class Process:
         except StateLost:
             self.on_state_lost()
         except (RaftStateLost, RemovedFromCluster) as error:
-            if self.on_identity_error is None:
+            if self.on_removal_or_state_loss is None:
                 raise
-            self.on_identity_error(error)
+            self.on_removal_or_state_loss(error)
             return False
         except HistoryConflict:
             if self.on_history_conflict is None:
@@ -170,7 +175,7 @@ class Process:
             self.on_history_conflict()
             return False
         except DiskFailed:
-            if not self.is_failure_expected():
+            if not self.is_disk_failure_expected():
                 raise
         else:
             return True

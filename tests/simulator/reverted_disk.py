@@ -21,7 +21,7 @@ from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 from tests.simulator.application import Application
 from tests.simulator.checks.facts import Violation
-from tests.simulator.checks.split_history import WORKLOAD_KEY_PREFIX, SplitHistoryChecks, key_set_state
+from tests.simulator.checks.split_history import WORKLOAD_KEY_PREFIX, SplitHistoryChecks, capture_key_set
 from tests.simulator.client import Client
 from tests.simulator.environment import NodeEnvironment
 from tests.simulator.fleet import Fleet, make_member
@@ -57,13 +57,13 @@ def choose_config(rng, node_count):
 class RevertedDiskSimulation:
     """One run. `effects` counts what has happened."""
 
-    def __init__(self, seed, echo=None):
+    def __init__(self, seed, print_trace_line=None):
         self._seed = seed
         self._rng = self._make_rng("scenario")
-        self.schedule, self.trace, self.effects = Schedule(), Trace(echo), Counter()
+        self.schedule, self.trace, self.effects = Schedule(), Trace(print_trace_line), Counter()
         node_ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
         self._config = choose_config(self._rng, len(node_ids))
-        self._founding = FoundingRecord(
+        self._founding_record = FoundingRecord(
             CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, node_ids, node_ids)))), 1
         )
         self._network = Network(
@@ -77,37 +77,37 @@ class RevertedDiskSimulation:
             self.schedule,
             self.trace,
             self._network,
-            report_fact=lambda fact: self._checks.report_fact(fact),  # noqa: PLW0108 -- the checks need the nodes, which need this
+            report_fact=lambda fact: self._history_checker.report_fact(fact),  # noqa: PLW0108 -- the checks need the nodes, which need this
             send_to_client=self._deliver_response,
             node_id_at=lambda address: self._fleet.node_id_at(address),  # noqa: PLW0108 -- as above
             on_node_stopped=lambda _node_id: None,
             public_key_for=lambda _envelope: "",
             keys=None,
-            assign_new_id=self._assign_new_id,
+            assign_new_id=self._restart_with_new_node_id,
         )
-        self._founder_count = len(node_ids)
+        self._initial_member_count = len(node_ids)
         self._fleet = Fleet(len(node_ids), 0, self._create_node)
-        self._checks = SplitHistoryChecks(self._fleet.nodes)
+        self._history_checker = SplitHistoryChecks(self._fleet.nodes)
         self._clients = {}
-        self._request_numbers = count()
+        self._client_number_counter = count()
         self._write_chance = 0.5
 
     def _make_rng(self, stream_name):
         return random.Random(f"{self._seed}/reverted disk/{stream_name}")
 
     def _create_node(self, member, predecessor):
-        if member.node_id > self._founder_count:
+        if member.node_id > self._initial_member_count:
             self._network.add_node(member.node_id)
         rng = self._make_rng(f"node {member.node_id}")
-        node = Node(member, self._config, self._founding, self._env, rng, predecessor=predecessor)
-        node.on_history_conflict = self._stop_after_conflict
+        node = Node(member, self._config, self._founding_record, self._env, rng, predecessor=predecessor)
+        node.on_history_conflict = self._stop_on_history_conflict
         return node
 
-    def _assign_new_id(self, node_id):
-        successor = self._fleet.assign_new_id(self._fleet.nodes[node_id])
-        self.schedule.after(50 * MS, successor.boot_if_down, 0)
+    def _restart_with_new_node_id(self, node_id):
+        replacement_node = self._fleet.assign_new_id(self._fleet.nodes[node_id])
+        self.schedule.after(50 * MS, replacement_node.boot_if_down, 0)
 
-    def _stop_after_conflict(self, node):
+    def _stop_on_history_conflict(self, node):
         if not self.effects["disks_reverted"]:
             raise Violation(f"node {node.node_id} reports a history conflict before any disk was reverted")
         self.effects["history_conflicts"] += 1
@@ -117,42 +117,42 @@ class RevertedDiskSimulation:
             if other.role.role == "leader"
         )
         node.stop_permanently(HISTORY_CONFLICT_REASON)
-        self._checks.check_stopped_node(node, CLUSTER_ID)
+        self._history_checker.check_stopped_node(node, CLUSTER_ID)
 
     # ---------------------------------------------------------------- the scenario
 
     def run(self):
         """Raises Violation, or whatever the product raises."""
         rng = self._rng
-        reverted_node, *others = rng.sample(self._fleet.started_nodes, self._founder_count)
-        first_side, second_side = others[::2], others[1::2]
+        reverted_node, *others = rng.sample(self._fleet.started_nodes, self._initial_member_count)
+        first_partition_nodes, second_partition_nodes = others[::2], others[1::2]
         self._start_nodes(self._fleet.started_nodes)
         self._wait_for("the cluster to start", self._is_converged)
         self._run_for(rng.randrange(SECOND))
 
-        self._take_offline(second_side)
+        self._take_offline(second_partition_nodes)
         reverted_node.crash()
         disk_image, boot_epoch = reverted_node.disk.copy_image(), reverted_node.boot_epoch
-        self._run_partition_side([reverted_node, *first_side])
+        self._run_workload_on_nodes([reverted_node, *first_partition_nodes])
 
-        self._take_offline(first_side)
+        self._take_offline(first_partition_nodes)
         reverted_node.crash()
         self.trace.add(self.schedule.now, "fault", "revert_disk", f"node {reverted_node.node_id}")
         self.effects["disks_reverted"] += 1
         reverted_node.disk.revert(disk_image)
         reverted_node.boot_epoch, reverted_node.may_have_lost_data = boot_epoch, True
-        self._checks.on_disk_reverted(reverted_node.disk)
+        self._history_checker.on_disk_reverted(reverted_node.disk)
         self._network.heal()
-        self._partition(first_side)
-        self._run_partition_side([reverted_node, *second_side])
+        self._partition(first_partition_nodes)
+        self._run_workload_on_nodes([reverted_node, *second_partition_nodes])
 
         self._network.heal()
         self._network.degrade(rng.choice((0.0, 0.0, 0.2)), rng.choice((0.0, 0.1)), rng.choice((0.0, 0.1)), 0)
-        self._run_partition_side(self._fleet.active_nodes)
+        self._run_workload_on_nodes(self._fleet.active_nodes)
         self._network.heal()
         self._run_for(3 * SECOND)
         self._replace_stopped_nodes()
-        self.effects["serving_nodes_compared"] += self._checks.comparison_count
+        self.effects["serving_nodes_compared"] += self._history_checker.comparison_count
 
     def _start_nodes(self, nodes):
         for node in nodes:
@@ -173,7 +173,7 @@ class RevertedDiskSimulation:
     def _partition(self, nodes):
         self._network.partition({node.node_id for node in nodes}, reset=False)
 
-    def _run_partition_side(self, nodes):
+    def _run_workload_on_nodes(self, nodes):
         """Run the workload on these nodes for a while, with restarts. Each restart adds at least one term."""
         rng = self._rng
         for restart_number in range(rng.choice((1, 1, 1, 2, 3))):
@@ -192,17 +192,17 @@ class RevertedDiskSimulation:
             if not stopped_nodes:
                 raise Violation("no progress after the faults, although no node has reported a conflict")
             return
-        self._start_nodes([self._fleet.add_empty_node_on(node) for node in stopped_nodes])
+        self._start_nodes([self._fleet.add_empty_node_on_host(node) for node in stopped_nodes])
         self._write_chance = 0.0
         self._wait_for("all nodes to serve the same state", self._is_converged)
 
     def _is_converged(self):
         hosts = self._fleet.nodes_by_endpoint.values()
-        return all(node.is_ready for node in hosts) and len({key_set_state(node.machine) for node in hosts}) == 1
+        return all(node.is_ready for node in hosts) and len({capture_key_set(node.machine) for node in hosts}) == 1
 
-    def _wait_for(self, description, is_met):
+    def _wait_for(self, description, is_condition_met):
         deadline = self.schedule.now + RECOVERY_TIMEOUT_US
-        while not is_met():
+        while not is_condition_met():
             if self.schedule.now >= deadline:
                 raise Violation(f"no progress after the faults while waiting for {description}")
             self._run_for(CHECK_INTERVAL_US)
@@ -213,16 +213,21 @@ class RevertedDiskSimulation:
             if self._rng.random() < 0.3:
                 self._send_request()
             self.schedule.run_until(self.schedule.now + CHECK_INTERVAL_US)
-            self._checks.check_current_states()
+            self._history_checker.check_current_states()
 
     # ---------------------------------------------------------------- clients
 
     def _send_request(self):
         """Each request has its own session, because a session would wait for the revisions of the other history."""
-        client_number = next(self._request_numbers)
+        client_number = next(self._client_number_counter)
         endpoint = self._rng.choice(list(self._fleet.nodes_by_endpoint))
         client = Client(
-            client_number, (endpoint,), self.schedule, Application(self._rng), self._transmit, lambda _operation: None
+            client_number,
+            (endpoint,),
+            self.schedule,
+            Application(self._rng),
+            self._send_to_node,
+            lambda _operation: None,
         )
         self._clients[client.envelope] = client
         if self._rng.random() < self._write_chance:
@@ -230,7 +235,7 @@ class RevertedDiskSimulation:
         else:
             client.invoke("get", (WORKLOAD_KEY_PREFIX,), LINEARIZABLE, REQUEST_TIMEOUT_MS)
 
-    def _transmit(self, client_number, endpoint, body):
+    def _send_to_node(self, client_number, endpoint, body):
         node = self._fleet.nodes_by_endpoint[endpoint]
         if node.is_serving:
             self.schedule.after(200, node.receive_from_client, (b"client-%d" % client_number, b""), body)

@@ -28,18 +28,18 @@ class OldKvServer(ObservedKvServer):
 
 
 def _call_at_feature_level(level, method, *arguments):
-    current_level, limits.FEATURE_LEVEL = limits.FEATURE_LEVEL, level
+    original_level, limits.FEATURE_LEVEL = limits.FEATURE_LEVEL, level
     try:
         method(*arguments)
     finally:
-        limits.FEATURE_LEVEL = current_level
+        limits.FEATURE_LEVEL = original_level
 
 
 class RollingUpgrade:
     """Upgrades the nodes to the newest version, one at a time."""
 
-    def __init__(self, schedule, nodes):
-        self._schedule = schedule
+    def __init__(self, scheduler, nodes):
+        self._schedule = scheduler
         self._nodes = nodes
 
     def upgrade_next_node(self, rng):

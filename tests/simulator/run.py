@@ -20,7 +20,7 @@ from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
 from tests.simulator.reverted_disk import RevertedDiskSimulation
 from tests.simulator.settings import NODES_MAX, Options
 from tests.simulator.simulation import Simulation
-from tests.simulator.snapshot_faults import RECEIVER_STEPS
+from tests.simulator.snapshot_faults import SNAPSHOT_RECEIVE_STEPS
 from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
 FAILURE_SIGNATURE_MAX_CHARS = 80
@@ -73,16 +73,16 @@ def replay_command(options):
     return f"scripts/simulate --seed {options.seed}{nodes}{seconds}{faults} --trace"
 
 
-def run_seed(options, echo=None):
-    simulation = Simulation(options, echo)
+def run_seed(options, print_trace_line=None):
+    simulation = Simulation(options, print_trace_line)
     faults = simulation.nemesis.injected_faults
     try:
         with cpu_time_limit(CPU_LIMIT_S + options.seconds):
             simulation.run()
             report = _build_report(simulation)
             _check_run_had_leader_and_faults(report, simulation)
-            if _has_reverted_disk(options):
-                simulation, faults = RevertedDiskSimulation(options.seed, echo), ()
+            if _should_run_disk_revert_scenario(options):
+                simulation, faults = RevertedDiskSimulation(options.seed, print_trace_line), ()
                 simulation.run()
                 report.effects.update(simulation.effects)
     except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
@@ -94,7 +94,7 @@ def run_seed(options, echo=None):
     return report
 
 
-def _has_reverted_disk(options):
+def _should_run_disk_revert_scenario(options):
     """Whether the seed also runs `reverted_disk.py`, which chooses its own cluster size, duration and faults."""
     return options == Options(options.seed) and options.seed % REVERTED_DISK_SEED_INTERVAL == 0
 
@@ -107,9 +107,9 @@ def _failure_signature(error):
     return f"{type(error).__name__} in {Path(frame.filename).stem}.{frame.name}: {message}"
 
 
-def simulate(options, echo=None):
+def simulate(options, print_trace_line=None):
     """Run one seed. A failure raises, with a note that has the faults, the last events and the replay command."""
-    result = run_seed(options, echo)
+    result = run_seed(options, print_trace_line)
     if isinstance(result, Failure):
         result.error.add_note(f"seed {options.seed}, {result}")
         raise result.error
@@ -118,56 +118,62 @@ def simulate(options, echo=None):
 
 def _build_report(simulation):
     operations = simulation.operations
-    effects = simulation.nemesis.counts + simulation.network.counts
+    coverage_counts = simulation.nemesis.counts + simulation.network.counts
     for node in simulation.nodes.values():
-        effects += node.counts
-    effects += simulation.member_changes.counts
-    effects["boots"] = sum(node.boot_epoch - 1 for node in simulation.nodes.values() if node.boot_epoch)
-    effects["clocks_drifted"] = sum(node.clock_error_ms > 0 for node in simulation.nodes.values())
+        coverage_counts += node.counts
+    coverage_counts += simulation.member_changes.counts
+    coverage_counts["boots"] = sum(node.boot_epoch - 1 for node in simulation.nodes.values() if node.boot_epoch)
+    coverage_counts["clocks_drifted"] = sum(node.clock_error_ms > 0 for node in simulation.nodes.values())
     for node in simulation.nodes.values():
-        effects += node.disk.counts
+        coverage_counts += node.disk.counts
         injected_failures = node.disk.directory.injected_failures
-        effects["snapshot_writes_failed"] += injected_failures[WRITE] + injected_failures[COMMIT]
-        effects["snapshot_reads_failed"] += injected_failures[READ]
-    effects["slow_syncs"] = sum(node.disk.slow_sync_count for node in simulation.nodes.values())
-    effects["ttl_keys_read_expired"] = simulation.checks.ttl.expired_read_count
-    effects["ttl_keys_read_alive"] = simulation.checks.ttl.live_read_count
-    effects["ttl_keys_expired"] = simulation.expired_ttl_keys
-    effects["ttl_keys_read_cleared"] = simulation.checks.ttl.cleared_ttl_read_count
-    effects["stopped_receiving"] = sum(effects[f"stopped at {step}"] for step in RECEIVER_STEPS)
-    effects["snapshots_sent_needlessly"] = simulation.checks.snapshots.needless_transfer_count
-    effects["digests_reported"] = simulation.checks.digests.report_count
-    effects["digests_compared"] = simulation.checks.digests.compared_digest_count
-    effects["watch_frames_split"] = simulation.checks.watch_frames.split_frame_count
-    effects["watches_ahead_of_node"] = simulation.checks.watch_frames.stale_progress_mark_count
-    effects["concurrent_session_writes"] = simulation.concurrent_write_count
-    effects["straggler_writes"] = simulation.concurrent_workload.straggler_count
-    effects["session_reads"] = simulation.checks.sessions.read_count
-    effects["deduplicated_writes"] = simulation.deduplicated_writes
-    effects += simulation.connections.counts
-    effects += simulation.revocation_workload.counts
-    effects += simulation.broker_workload.counts
-    effects += simulation.feature_level_workload.counts
-    effects += simulation.async_store_workload.counts
-    effects += simulation.login_workload.counts
-    effects["granted_leases_expired"] = simulation.expired_leases
+        coverage_counts["snapshot_writes_failed"] += injected_failures[WRITE] + injected_failures[COMMIT]
+        coverage_counts["snapshot_reads_failed"] += injected_failures[READ]
+    coverage_counts["slow_syncs"] = sum(node.disk.slow_sync_count for node in simulation.nodes.values())
+    coverage_counts["ttl_keys_read_expired"] = simulation.checks.ttl.expired_read_count
+    coverage_counts["ttl_keys_read_alive"] = simulation.checks.ttl.unexpired_key_read_count
+    coverage_counts["ttl_keys_expired"] = simulation.expired_ttl_keys
+    coverage_counts["ttl_keys_read_cleared"] = simulation.checks.ttl.cleared_ttl_read_count
+    coverage_counts["stopped_receiving"] = sum(
+        coverage_counts[f"stopped at {snapshot_step}"] for snapshot_step in SNAPSHOT_RECEIVE_STEPS
+    )
+    coverage_counts["snapshots_sent_needlessly"] = simulation.checks.snapshots.needless_transfer_count
+    coverage_counts["digests_reported"] = simulation.checks.digests.report_count
+    coverage_counts["digests_compared"] = simulation.checks.digests.compared_digest_count
+    coverage_counts["watch_frames_split"] = simulation.checks.watch_frames.partial_revision_frame_count
+    coverage_counts["watches_ahead_of_node"] = simulation.checks.watch_frames.stale_progress_mark_count
+    coverage_counts["concurrent_session_writes"] = simulation.concurrent_write_count
+    coverage_counts["straggler_writes"] = simulation.concurrent_workload.straggler_count
+    coverage_counts["session_reads"] = simulation.checks.sessions.read_count
+    coverage_counts["deduplicated_writes"] = simulation.deduplicated_writes
+    coverage_counts += simulation.connections.counts
+    coverage_counts += simulation.revocation_workload.counts
+    coverage_counts += simulation.broker_workload.counts
+    coverage_counts += simulation.feature_level_workload.counts
+    coverage_counts += simulation.async_store_workload.counts
+    coverage_counts += simulation.login_workload.counts
+    coverage_counts["granted_leases_expired"] = simulation.expired_leases
     for watcher in simulation.watchers.values():
-        effects += watcher.counts
-    effects["uncertain"] = sum(operation.outcome == UNCERTAIN for operation in operations)
-    effects["rejected"] = sum(operation.outcome == REJECTED for operation in operations)
-    effects["no_space_errors"] = sum(operation.error.startswith("NoSpace") for operation in operations)
-    effects["reads_compacted"] = sum(operation.error.startswith("Compacted") for operation in operations)
-    effects["overloaded"] = sum(client.overloaded_count for client in simulation.clients)
-    effects["swapped"] = sum(op.kind == "compare_and_swap" and op.outcome == OK and op.result[0] for op in operations)
+        coverage_counts += watcher.counts
+    coverage_counts["uncertain"] = sum(operation.outcome == UNCERTAIN for operation in operations)
+    coverage_counts["rejected"] = sum(operation.outcome == REJECTED for operation in operations)
+    coverage_counts["no_space_errors"] = sum(operation.error.startswith("NoSpace") for operation in operations)
+    coverage_counts["reads_compacted"] = sum(operation.error.startswith("Compacted") for operation in operations)
+    coverage_counts["overloaded"] = sum(client.overloaded_count for client in simulation.clients)
+    coverage_counts["swapped"] = sum(
+        op.kind == "compare_and_swap" and op.outcome == OK and op.result[0] for op in operations
+    )
     successful_operations = [operation for operation in operations if operation.outcome == OK]
-    effects["prefixes_deleted"] = sum(op.kind == "delete_prefix" and op.result[0] > 1 for op in successful_operations)
-    effects["past_reads"] = sum(
+    coverage_counts["prefixes_deleted"] = sum(
+        op.kind == "delete_prefix" and op.result[0] > 1 for op in successful_operations
+    )
+    coverage_counts["past_reads"] = sum(
         op.requested_revision is not None and op.args[2:3] in ((), (None,)) for op in successful_operations
     )
-    effects["ttl_keys_swapped"] = sum(
+    coverage_counts["ttl_keys_swapped"] = sum(
         op.kind == "compare_and_swap" and op.key.startswith("/ttl/") and op.result[0] for op in successful_operations
     )
-    effects["pages_after_the_first"] = sum(
+    coverage_counts["pages_after_the_first"] = sum(
         op.kind == "range" and op.args[2] is not None for op in successful_operations
     )
     return Report(
@@ -178,7 +184,7 @@ def _build_report(simulation):
         sum(operation.outcome == OK for operation in operations),
         simulation.checks.leader_completeness.elections,
         simulation.nemesis.effective_fault_count,
-        effects,
+        coverage_counts,
         simulation.trace.digest(),
     )
 
@@ -190,14 +196,16 @@ def _check_run_had_leader_and_faults(report, simulation):
         return
     if not report.faults:
         raise InsufficientCoverage("no fault was injected")
-    if report.faults >= MIN_FAULTS_TO_REQUIRE_EFFECT and not any(report.effects[effect] for effect in FAULT_EFFECTS):
+    if report.faults >= MIN_FAULTS_TO_REQUIRE_EFFECT and not any(
+        report.effects[counter_name] for counter_name in FAULT_COVERAGE_COUNTERS
+    ):
         raise InsufficientCoverage("no fault had an effect")
 
 
 # Without a handler, Python would print the nodes' warnings, which are expected here.
 logging.getLogger("danube_raft").addHandler(logging.NullHandler())
 
-FAULT_EFFECTS = (
+FAULT_COVERAGE_COUNTERS = (
     "crashed", "boots", "killed log-writer", "killed consensus", "killed kv-server", "paused log-writer",
     "paused consensus", "paused kv-server", "all_nodes_paused", "syncs_slowed", "syncs_hung", "writes_failed",
     "crashes_with_pending_writes", "entries_with_skewed_time", "client_messages_dropped", "lost", "dropped", "delayed",
@@ -208,8 +216,9 @@ FAULT_EFFECTS = (
 MIN_FAULTS_TO_REQUIRE_EFFECT = 8
 """With fewer faults, all of them may be without effect by chance."""
 COMPLETED_MEMBER_CHANGES = ("remove done", "promote done", "demote done", "transfer done")
-REQUIRED_EFFECTS = (
-    *FAULT_EFFECTS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn", "mark_torn",
+REQUIRED_COVERAGE_COUNTERS = (
+    *FAULT_COVERAGE_COUNTERS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn",
+    "mark_torn",
     "low_space", "clocks_drifted", "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition",
     "flap", "links_down", "heal", "slow_syncs", "ttl_keys_read_expired", "ttl_keys_expired", "ttl_keys_swapped",
     "past_reads", "ttl_keys_read_alive", "session_reads", "concurrent_session_writes", "straggler_writes", "uncertain",
@@ -231,54 +240,63 @@ REQUIRED_EFFECTS = (
     *(MEMBER_EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, *COMPLETED_MEMBER_CHANGES})),
 )  # fmt: skip
 """The effects that must occur at least once across many simulations."""
-RARE_EFFECTS = (*(f"stopped at {step}" for step in SNAPSHOT_STEPS), "installs_interrupted", "transfers_resumed")
-REVERT_EFFECTS_MIN_RUNS = 100
+RARE_COVERAGE_COUNTERS = (
+    *(f"stopped at {step}" for step in SNAPSHOT_STEPS),
+    "installs_interrupted",
+    "transfers_resumed",
+)
+MIN_RUNS_FOR_DISK_REVERT_COVERAGE = 100
 """From this many reverted disks on, all of their effects must have occurred."""
-RARE_EFFECTS_MIN_RUNS = 2_000
-"""From this many simulations on, `RARE_EFFECTS` are required too."""
+MIN_RUNS_FOR_RARE_COVERAGE = 2_000
+"""From this many simulations on, `RARE_COVERAGE_COUNTERS` are required too."""
 
 
-TWO_NODE_EFFECTS = {
+COUNTERS_NEEDING_TWO_NODES = {
     "watches_resumed_elsewhere", "watches_ahead_of_node", "leadership_transfers", "timeout_now_sent",
     "transfer_campaigns", "lost", "dropped", "delayed", "duplicated", "reordered", "frames_rejected", "clogged",
     "digests_compared", "links_down",
 }  # fmt: skip
 """The required effects that need at least two nodes. `fault_kinds_for` covers the faults themselves."""
-THREE_NODE_EFFECTS = {
+COUNTERS_NEEDING_THREE_NODES = {
     "truncations", "force_snapshot", "snapshots_sent",
-    "snapshots_installed", "stopped_receiving", "stopped at send", *(f"stopped at {step}" for step in RECEIVER_STEPS),
+    "snapshots_installed", "stopped_receiving", "stopped at send",
+    *(f"stopped at {step}" for step in SNAPSHOT_RECEIVE_STEPS),
     "installs_interrupted", "transfers_resumed", "snapshots_lost", "snapshots_requested",
 }  # fmt: skip
 """The required effects that need at least three nodes, because two nodes cannot commit while one of them lags."""
 
 
-def min_nodes_for(effect):
+def min_nodes_to_cover(effect):
     """Return the smallest cluster size in which this effect can occur."""
-    if effect in TWO_NODE_EFFECTS:
+    if effect in COUNTERS_NEEDING_TWO_NODES:
         return 2
-    if effect in THREE_NODE_EFFECTS:
+    if effect in COUNTERS_NEEDING_THREE_NODES:
         return 3
-    sizes = range(1, NODES_MAX + 1)
-    possible_sizes = [size for size in sizes if effect in fault_kinds_for(size)]
+    cluster_sizes = range(1, NODES_MAX + 1)
+    possible_sizes = [size for size in cluster_sizes if effect in fault_kinds_for(size)]
     return min(possible_sizes, default=1)
 
 
 def check_coverage(reports):
     """Raise InsufficientCoverage unless every effect that is possible at the simulated cluster sizes has occurred."""
     reports = list(reports)
-    effects = Counter()
-    leader_changes = max_nodes = 0
+    coverage_counts = Counter()
+    runs_with_leader_change = max_nodes = 0
     for report in reports:
-        effects += report.effects
-        leader_changes += report.elections > 1
+        coverage_counts += report.effects
+        runs_with_leader_change += report.elections > 1
         max_nodes = max(max_nodes, report.nodes)
-    required_effects = REQUIRED_EFFECTS + (RARE_EFFECTS if len(reports) >= RARE_EFFECTS_MIN_RUNS else ())
-    missing_effects = [
-        effect for effect in required_effects if not effects[effect] and max_nodes >= min_nodes_for(effect)
+    required_counters = REQUIRED_COVERAGE_COUNTERS + (
+        RARE_COVERAGE_COUNTERS if len(reports) >= MIN_RUNS_FOR_RARE_COVERAGE else ()
+    )
+    uncovered_counters = [
+        effect
+        for effect in required_counters
+        if not coverage_counts[effect] and max_nodes >= min_nodes_to_cover(effect)
     ]
-    if effects["disks_reverted"] >= REVERT_EFFECTS_MIN_RUNS:
-        missing_effects += [effect for effect in REVERT_EFFECTS if not effects[effect]]
-    if missing_effects:
-        raise InsufficientCoverage(f"not covered by any seed: {', '.join(missing_effects)}")
-    if not leader_changes:
+    if coverage_counts["disks_reverted"] >= MIN_RUNS_FOR_DISK_REVERT_COVERAGE:
+        uncovered_counters += [effect for effect in REVERT_EFFECTS if not coverage_counts[effect]]
+    if uncovered_counters:
+        raise InsufficientCoverage(f"not covered by any seed: {', '.join(uncovered_counters)}")
+    if not runs_with_leader_change:
         raise InsufficientCoverage("no seed had a leader change")

@@ -31,15 +31,18 @@ class Schedule:
         self._budget_resets_at = 0
         self._event_budget = EVENTS_PER_SECOND_MAX
 
-    def at(self, time, event, *arguments):
-        """Schedule `event(*arguments)` for `time`, which must not be in the past."""
-        self.at_with_rank(time, 0, event, *arguments)
+    def at(self, time_us, event, *arguments):
+        """Schedule `event(*arguments)` for `time_us`, which must not be in the past."""
+        self.at_with_rank(time_us, 0, event, *arguments)
 
-    def at_with_rank(self, time, rank, event, *arguments):
-        """Schedule an event. Simultaneous events run in order of `rank`, and then in the order of scheduling."""
-        assert time >= self.now, "cannot schedule an event in the past"
+    def at_with_rank(self, time_us, tiebreak_rank, event, *arguments):
+        """Schedule an event.
+
+        Simultaneous events run in order of `tiebreak_rank`, and then in the order of scheduling.
+        """
+        assert time_us >= self.now, "cannot schedule an event in the past"
         self._sequence += 1
-        heappush(self._events, (time, rank, self._sequence, event, arguments))
+        heappush(self._events, (time_us, tiebreak_rank, self._sequence, event, arguments))
 
     def new_rank(self):
         """Return a rank that is higher than all earlier ranks."""
@@ -49,10 +52,10 @@ class Schedule:
     def after(self, delay_us, event, *arguments):
         self.at(self.now + delay_us, event, *arguments)
 
-    def run_until(self, end_at):
-        """Run all events up to the time `end_at`, and advance the clock to it."""
+    def run_until(self, end_time_us):
+        """Run all events up to the time `end_time_us`, and advance the clock to it."""
         events = self._events
-        while events and events[0][0] <= end_at:
+        while events and events[0][0] <= end_time_us:
             self.now, _, _, event, arguments = heappop(events)
             if self.now >= self._budget_resets_at:
                 self._budget_resets_at, self._event_budget = self.now + SECOND, EVENTS_PER_SECOND_MAX
@@ -63,4 +66,4 @@ class Schedule:
                     f"events repeat endlessly, such as {event_name}: over {EVENTS_PER_SECOND_MAX} in a virtual second"
                 )
             event(*arguments)
-        self.now = end_at
+        self.now = end_time_us

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.service import OWNER_SHARE_DIVISOR
+from danube_raft.node.kv_server.service import PER_CLIENT_QUOTA_DIVISOR
 
 NODES_MAX = 7
 CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
@@ -17,38 +17,38 @@ CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
 
 
 WATCHERS_MAX = 4
-SNAPSHOTS_CHANCE = 1 / 3
+FREQUENT_SNAPSHOTS_CHANCE = 1 / 3
 MEMBER_CHANGES_CHANCE = 1 / 3
-DIGESTS_CHANCE = 1 / 4
+FREQUENT_DIGESTS_CHANCE = 1 / 4
 SESSIONLESS_CLIENT_NUMBER = 1_000
 """The number of the client without a session. The constants below assign a range of numbers to each workload."""
 FIRST_WATCHER_NUMBER = 2_000
 """The number of the first watcher."""
 FIRST_LIVENESS_CLIENT_NUMBER = 3_000
 """The number of the first client that writes after the faults have ended."""
-FIRST_OPERATOR_NUMBER = 9_000
+FIRST_OPERATOR_CLIENT_NUMBER = 9_000
 """The number of the first operator that requests a membership change."""
-REVOKING_ADMIN_NUMBER = 8_000
+REVOKING_ADMIN_CLIENT_NUMBER = 8_000
 """The number of the admin that revokes access keys. The key owners have the following numbers."""
-KEY_OWNER_COUNT = 3
-FIRST_BROKER_NUMBER = 7_000
+ACCESS_KEY_OWNER_COUNT = 3
+FIRST_BROKER_CLIENT_NUMBER = 7_000
 """Number of the first broker."""
 BROKER_COUNT = 3
-BROKERS_CHANCE = 1 / 4
+BROKER_WORKLOAD_CHANCE = 1 / 4
 ASYNC_STORE_COUNT = 3
-ASYNC_STORES_CHANCE = 1 / 4
+ASYNC_STORE_WORKLOAD_CHANCE = 1 / 4
 DELETE_MAX_KEYS = 4
 """In simulations with async stores, a delete of more keys takes several revisions. Other workloads stay below it."""
-ACCESS_KEYS_CHANCE = 1 / 4
+AUTH_ENABLED_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
 """The number of clients that use the admin's access key, and therefore share its quota of waiting commands."""
 FIRST_FEATURE_CLIENT_NUMBER = 6_000
 """The number of the first client that uses level 2 features."""
-FEATURE_CLIENT_COUNT = 2
+FEATURE_LEVEL_CLIENT_COUNT = 2
 UPGRADE_CHANCE = 1 / 4
 UPGRADE_DIGEST_INTERVALS_MS = (200, 1_000, 4_000)
 """Short digest intervals, because the feature level rises only after a digest."""
-LOGINS_CHANCE = 1 / 3
+LOGIN_WORKLOAD_CHANCE = 1 / 3
 FIRST_CONCURRENT_TASK_NUMBER = 10_000
 """The number of the first task of the concurrent workload."""
 CONCURRENT_TASKS_CHANCE = 1 / 10
@@ -100,9 +100,9 @@ class Settings(NamedTuple):
     def client_numbers(self):
         """The clients that a partition can affect. The concurrent tasks share connections, and count as one client."""
         concurrent_tasks = (FIRST_CONCURRENT_TASK_NUMBER,) if self.concurrent_tasks else ()
-        brokers = range(FIRST_BROKER_NUMBER, FIRST_BROKER_NUMBER + self.brokers)
+        brokers = range(FIRST_BROKER_CLIENT_NUMBER, FIRST_BROKER_CLIENT_NUMBER + self.brokers)
         feature_clients = (
-            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT)
+            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_LEVEL_CLIENT_COUNT)
             if self.rolling_upgrade
             else ()
         )
@@ -164,15 +164,15 @@ def choose_settings(options):
     settings = settings._replace(
         member_changes=random.Random(f"{options.seed}/changes").random() < MEMBER_CHANGES_CHANCE
     )
-    if random.Random(f"{options.seed}/brokers").random() < BROKERS_CHANCE:
+    if random.Random(f"{options.seed}/brokers").random() < BROKER_WORKLOAD_CHANCE:
         settings = settings._replace(brokers=BROKER_COUNT)
-    if random.Random(f"{options.seed}/keepers").random() < ASYNC_STORES_CHANCE:
+    if random.Random(f"{options.seed}/keepers").random() < ASYNC_STORE_WORKLOAD_CHANCE:
         config = replace(settings.config, delete_max_keys=DELETE_MAX_KEYS)
         settings = settings._replace(async_stores=ASYNC_STORE_COUNT, config=config)
     settings = _with_logins(options.seed, _with_rolling_upgrade(options.seed, settings))
-    if random.Random(f"{options.seed}/keys").random() >= ACCESS_KEYS_CHANCE:
+    if random.Random(f"{options.seed}/keys").random() >= AUTH_ENABLED_CHANCE:
         return settings
-    max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * OWNER_SHARE_DIVISOR)
+    max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * PER_CLIENT_QUOTA_DIVISOR)
     return settings._replace(
         access_keys=True, config=replace(settings.config, waiting_max_commands=max_waiting_commands)
     )
@@ -194,10 +194,10 @@ def _with_rolling_upgrade(seed, settings):
 def _with_logins(seed, settings):
     """Enable logins for some seeds. Passwords need feature level 3, which the cluster reaches after a digest."""
     rng = random.Random(f"{seed}/logins")
-    if rng.random() >= LOGINS_CHANCE:
+    if rng.random() >= LOGIN_WORKLOAD_CHANCE:
         return settings
-    digest_ms = min(settings.config.digest_ms, rng.choice(UPGRADE_DIGEST_INTERVALS_MS[:2]))
-    return settings._replace(logins=True, config=replace(settings.config, digest_ms=digest_ms))
+    digest_interval_ms = min(settings.config.digest_ms, rng.choice(UPGRADE_DIGEST_INTERVALS_MS[:2]))
+    return settings._replace(logins=True, config=replace(settings.config, digest_ms=digest_interval_ms))
 
 
 def _with_concurrent_tasks(seed, settings):
@@ -224,7 +224,7 @@ def _with_concurrent_tasks(seed, settings):
 def _with_digests(seed, settings):
     """Enable frequent digests for some seeds."""
     rng = random.Random(f"{seed}/digests")
-    if rng.random() >= DIGESTS_CHANCE:
+    if rng.random() >= FREQUENT_DIGESTS_CHANCE:
         return settings
     return settings._replace(config=replace(settings.config, digest_ms=rng.choice((200, 1_000, 4_000))))
 
@@ -232,7 +232,7 @@ def _with_digests(seed, settings):
 def _with_snapshots(seed, settings):
     """Enable frequent snapshots for some seeds, with little retained log and many chunks per transfer."""
     rng = random.Random(f"{seed}/snapshots")
-    if rng.random() >= SNAPSHOTS_CHANCE:
+    if rng.random() >= FREQUENT_SNAPSHOTS_CHANCE:
         return settings
     config = replace(
         settings.config,

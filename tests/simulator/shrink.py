@@ -14,7 +14,7 @@ SHRINK_TIME_LIMIT_S = 60.0
 """The time limit for shrinking."""
 
 
-def shrink(failure, run=run_seed, clock=time.monotonic):
+def shrink(failure, run_simulation=run_seed, clock=time.monotonic):
     """Return a failure with the same signature and the fewest faults that are found within `SHRINK_TIME_LIMIT_S`."""
     deadline = clock() + SHRINK_TIME_LIMIT_S
     # Faults that had not started at the time of the failure did not contribute to it.
@@ -26,7 +26,7 @@ def shrink(failure, run=run_seed, clock=time.monotonic):
             remaining_fault_numbers = fault_numbers[:chunk_start] + fault_numbers[chunk_start + chunk_size :]
             if clock() >= deadline:
                 return smallest_failure
-            result = run(failure.options._replace(faults=tuple(remaining_fault_numbers)))
+            result = run_simulation(failure.options._replace(faults=tuple(remaining_fault_numbers)))
             if isinstance(result, Failure) and result.signature == failure.signature:
                 smallest_failure, fault_numbers, chunk_count = result, remaining_fault_numbers, max(2, chunk_count - 1)
                 break

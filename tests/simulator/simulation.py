@@ -2,9 +2,9 @@
 enabled.
 
 A run has a fault phase, followed by a liveness phase without faults. In the second phase, a leader must be elected
-within `MAX_ELECTION_TIMEOUTS` election timeouts, clients must make progress, every node must serve, all replicas must
-match the committed log, and every lease must expire soon after its deadline. The checks of the whole history run last.
-Nothing here reads the host's clock or random source.
+within `MAX_TIMEOUTS_TO_ELECT_LEADER` election timeouts, clients must make progress, every node must serve, all replicas
+must match the committed log, and every lease must expire soon after its deadline. The checks of the whole history run
+last. Nothing here reads the host's clock or random source.
 
 The seed enables these variations:
 
@@ -49,7 +49,11 @@ from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import OperationCompleted, Violation
-from tests.simulator.checks.feature_levels import check_level_1, check_level_2, check_level_3
+from tests.simulator.checks.feature_levels import (
+    check_level_1_compatibility,
+    check_level_2_compatibility,
+    check_level_3_compatibility,
+)
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -65,7 +69,7 @@ from tests.simulator.checks.revocation import check_revocations
 from tests.simulator.checks.step_down import Timings
 from tests.simulator.checks.transactions import check_transactions
 from tests.simulator.checks.unique_ids import check_unique_ids
-from tests.simulator.checks.watches import check_no_leaked_watches, check_watches, have_watches_reached
+from tests.simulator.checks.watches import check_no_leaked_watches, check_watches, have_watches_reached_revision
 from tests.simulator.client import Client
 from tests.simulator.concurrent_workload import ConcurrentWorkload
 from tests.simulator.connections import Connections
@@ -86,25 +90,25 @@ from tests.simulator.rolling_upgrade import RollingUpgrade
 from tests.simulator.schedule import MS, SECOND, Schedule
 from tests.simulator.sessionless_client import SessionlessClient
 from tests.simulator.settings import (
-    FEATURE_CLIENT_COUNT,
-    FIRST_BROKER_NUMBER,
+    ACCESS_KEY_OWNER_COUNT,
+    FEATURE_LEVEL_CLIENT_COUNT,
+    FIRST_BROKER_CLIENT_NUMBER,
     FIRST_CONCURRENT_TASK_NUMBER,
     FIRST_FEATURE_CLIENT_NUMBER,
     FIRST_LIVENESS_CLIENT_NUMBER,
-    FIRST_OPERATOR_NUMBER,
+    FIRST_OPERATOR_CLIENT_NUMBER,
     FIRST_WATCHER_NUMBER,
-    KEY_OWNER_COUNT,
-    REVOKING_ADMIN_NUMBER,
+    REVOKING_ADMIN_CLIENT_NUMBER,
     SESSIONLESS_CLIENT_NUMBER,
     choose_settings,
 )
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import VirtualTimeModule
-from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_profile
+from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_watcher_profile
 from tests.simulator.workload import TTL_MAX_MS, Workload
 
 CLUSTER_ID = 77
-MAX_ELECTION_TIMEOUTS = 5
+MAX_TIMEOUTS_TO_ELECT_LEADER = 5
 WATCH_TIMEOUT_MS = 60_000
 """The time for a watch to detect a dead node, reconnect and catch up, even if a short queue keeps closing it."""
 FIRST_FAULT_MIN_DELAY_MS = 100
@@ -114,8 +118,8 @@ SUCCESSFUL_OPERATIONS_MIN = 10
 OPERATIONS_TIMEOUT_MS = 15_000
 """The time for `SUCCESSFUL_OPERATIONS_MIN` at the lowest rate, while clients may still wait for removed nodes."""
 CONCURRENT_TASK_LATENCY_US = 300
-STRAGGLER_CHANCE = 1 / 1_000
-STRAGGLER_DELAY_US = 1_500 * MS
+SLOW_MESSAGE_CHANCE = 1 / 1_000
+SLOW_MESSAGE_DELAY_US = 1_500 * MS
 """The latency of a straggler, which exceeds the timeout of its first attempt."""
 WRITE_TIMEOUT_MS = 2_000
 """The time for one attempt that times out on a dead node, and one retry."""
@@ -137,7 +141,7 @@ It also covers the cluster's first minute, in which digests are too frequent for
 """
 ASYNC_STORES_TIMEOUT_MS = 60_000
 """The time for an application to wait in a lock's queue, possibly behind lost holders, and then for its mirror."""
-NEW_ID_RESTART_DELAY_MS = 50
+NEW_NODE_ID_RESTART_DELAY_MS = 50
 POLL_INTERVAL_MS = 10
 """The interval at which a liveness condition is polled."""
 
@@ -145,11 +149,11 @@ POLL_INTERVAL_MS = 10
 class Simulation:
     """A cluster from its first boot to the last check."""
 
-    def __init__(self, options, echo=None):
+    def __init__(self, options, print_trace_line=None):
         self.options = options
         self.settings = settings = choose_settings(options)
         self.schedule = Schedule()
-        self.trace = Trace(echo)
+        self.trace = Trace(print_trace_line)
         node_ids = tuple(range(1, settings.nodes + 1))
         config = settings.config
         timings = Timings(lambda: self.schedule.now, config.election_max_ms, config.heartbeat_ms)
@@ -169,10 +173,10 @@ class Simulation:
             self._on_node_stopped,
             self._public_key_for,
             NODE_KEYS if settings.access_keys else None,
-            self._assign_new_id if settings.member_changes else None,
+            self._restart_with_new_node_id if settings.member_changes else None,
         )
         members = tuple(make_member(node_id, node_id) for node_id in node_ids)
-        self._founding = FoundingRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
+        self._founding_record = FoundingRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
         spare_host_count = SPARE_HOST_COUNT if settings.member_changes else 0
         self._config = config
         if settings.member_changes:
@@ -221,20 +225,25 @@ class Simulation:
         self.concurrent_write_count = 0
         """The number of writes in the fault phase that started while their application had another in flight."""
         self.watchers = {FIRST_WATCHER_NUMBER + index: self._new_watcher(index) for index in range(settings.watchers)}
-        tasks = [self._new_client(FIRST_CONCURRENT_TASK_NUMBER + task) for task in range(settings.concurrent_tasks)]
+        tasks = [
+            self._new_client(FIRST_CONCURRENT_TASK_NUMBER + task_index)
+            for task_index in range(settings.concurrent_tasks)
+        ]
         self.concurrent_workload = ConcurrentWorkload(self.schedule, self._make_rng("crowd"), tasks)
 
         broker_clients = [
-            self._new_client(FIRST_BROKER_NUMBER + client_number) for client_number in range(settings.brokers)
+            self._new_client(FIRST_BROKER_CLIENT_NUMBER + client_number) for client_number in range(settings.brokers)
         ]
         self.broker_workload = BrokerWorkload(self.schedule, self._make_rng("brokers"), broker_clients)
         client_numbers = (
-            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT)
+            range(FIRST_FEATURE_CLIENT_NUMBER, FIRST_FEATURE_CLIENT_NUMBER + FEATURE_LEVEL_CLIENT_COUNT)
             if settings.rolling_upgrade
             else ()
         )
-        feature_clients = [self._new_client(client_number) for client_number in client_numbers]
-        self.feature_level_workload = FeatureLevelWorkload(self.schedule, self._make_rng("pioneers"), feature_clients)
+        feature_level_clients = [self._new_client(client_number) for client_number in client_numbers]
+        self.feature_level_workload = FeatureLevelWorkload(
+            self.schedule, self._make_rng("pioneers"), feature_level_clients
+        )
         self.async_store_workload = AsyncStoreWorkload(
             settings.async_stores,
             settings.clients,
@@ -244,7 +253,9 @@ class Simulation:
             self._make_rng,
         )
         client_numbers = (
-            range(REVOKING_ADMIN_NUMBER, REVOKING_ADMIN_NUMBER + 1 + KEY_OWNER_COUNT) if settings.access_keys else ()
+            range(REVOKING_ADMIN_CLIENT_NUMBER, REVOKING_ADMIN_CLIENT_NUMBER + 1 + ACCESS_KEY_OWNER_COUNT)
+            if settings.access_keys
+            else ()
         )
         self.revocation_workload = RevocationWorkload(
             self.schedule,
@@ -269,17 +280,17 @@ class Simulation:
         return Node(
             member,
             self._config,
-            self._founding,
+            self._founding_record,
             self._env,
             self._make_rng(f"node {node_id}"),
             self.settings.drift_ppm,
             predecessor,
         )
 
-    def _assign_new_id(self, node_id):
+    def _restart_with_new_node_id(self, node_id):
         """Restart a node that has lost data under a new ID, as the supervisor does."""
-        successor = self.fleet.assign_new_id(self.nodes[node_id])
-        self.schedule.after(NEW_ID_RESTART_DELAY_MS * MS, successor.boot_if_down, 0)
+        replacement_node = self.fleet.assign_new_id(self.nodes[node_id])
+        self.schedule.after(NEW_NODE_ID_RESTART_DELAY_MS * MS, replacement_node.boot_if_down, 0)
 
     @property
     def members(self):
@@ -323,7 +334,7 @@ class Simulation:
             SESSIONLESS_CLIENT_NUMBER,
             tuple(self.fleet.nodes_by_endpoint),
             self.schedule,
-            self._transmit,
+            self._send_client_request,
             self._on_complete,
         )
         self._clients[sessionless_client.envelope] = sessionless_client
@@ -342,9 +353,9 @@ class Simulation:
         self._heal()
         self._check_liveness()
         for node in self.members:
-            open_connections = self.connections.count_open_on_node(node.node_id) + self.login_workload.count_watches(
+            open_connections = self.connections.count_open_node_connections(
                 node.node_id
-            )
+            ) + self.login_workload.count_watches(node.node_id)
             check_no_leaked_watches(node.node_id, node.watch_count, open_connections)
         self._check_history()
         self.trace.add(self.schedule.now, "state", state_digest(self.members[0].machine))
@@ -353,7 +364,7 @@ class Simulation:
         self.trace.add(self.schedule.now, "heal")
         self.concurrent_write_count = self.applications.concurrent_write_count
         # Healing does not complete an fsync that already hangs, so wait for it.
-        hung_until = max(node.disk.busy_until for node in self.nodes.values())
+        hung_until = max(node.disk.sync_completes_at for node in self.nodes.values())
         self.nemesis.stop()
         self.member_changes.stop()
         self.revocation_workload.stop()
@@ -370,14 +381,16 @@ class Simulation:
     def _check_liveness(self):
         config = self.settings.config
         self._wait_for(
-            "a leader that all nodes agree on", MAX_ELECTION_TIMEOUTS * config.election_max_ms, self._has_leader
+            "a leader that all nodes agree on", MAX_TIMEOUTS_TO_ELECT_LEADER * config.election_max_ms, self._has_leader
         )
         if self.settings.member_changes:
             self._wait_for(
                 "the membership to match the running nodes", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
             )
             self._wait_for(
-                "a leader that all nodes agree on", MAX_ELECTION_TIMEOUTS * config.election_max_ms, self._has_leader
+                "a leader that all nodes agree on",
+                MAX_TIMEOUTS_TO_ELECT_LEADER * config.election_max_ms,
+                self._has_leader,
             )
         self._wait_for(
             "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
@@ -385,11 +398,11 @@ class Simulation:
         self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_alarm_disarmed)
         self._require_writes_to_succeed()
         self._wait_for(
-            f"{SUCCESSFUL_OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._has_enough_successes
+            f"{SUCCESSFUL_OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._have_enough_ops_succeeded
         )
         if self.settings.concurrent_tasks:
             # Run long enough for a straggler, and for hundreds of other writes in the meantime.
-            self.schedule.run_until(self.schedule.now + 2 * STRAGGLER_DELAY_US)
+            self.schedule.run_until(self.schedule.now + 2 * SLOW_MESSAGE_DELAY_US)
             self._require_writes_to_succeed()
         self.workload.stop()
         self.concurrent_workload.stop()
@@ -403,13 +416,13 @@ class Simulation:
         if self.settings.rolling_upgrade:
             # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
             for node in self.members:
-                node.has_slow_jobs = config.snapshot_max_ms >= FEATURE_LEVEL_TIMEOUT_MS
+                node.has_slow_background_jobs = config.snapshot_max_ms >= FEATURE_LEVEL_TIMEOUT_MS
             self._wait_for("the feature level to rise", FEATURE_LEVEL_TIMEOUT_MS, self._is_at_newest_feature_level)
             self.feature_level_workload.successful_clients.clear()
             self._wait_for(
                 "a successful level 2 request of every client",
                 OPERATIONS_TIMEOUT_MS,
-                self.feature_level_workload.have_all_succeeded,
+                self.feature_level_workload.have_all_clients_succeeded,
             )
             self.feature_level_workload.stop()
         self.login_workload.stop()
@@ -419,10 +432,10 @@ class Simulation:
         )
         self._wait_for("every node to catch up", CATCH_UP_TIMEOUT_MS, self._are_replicas_caught_up)
         for index, node in enumerate(self.members):
-            self._probe_node(index, node)
+            self._check_node_serves_requests(index, node)
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
         self._wait_for("all leases to expire", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
-        self._probe_lease()
+        self._check_new_lease_expires()
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
         self._wait_for("every watch to reach the last revision", WATCH_TIMEOUT_MS, self._are_watches_caught_up)
         # An entry that changes no key, such as a compaction, may have been committed in the meantime.
@@ -444,11 +457,11 @@ class Simulation:
             lambda: all(client.operations[-1].outcome == OK for client in clients),
         )
 
-    def _wait_for(self, description, limit_ms, is_met):
-        deadline = self.schedule.now + limit_ms * MS
-        while not is_met():
+    def _wait_for(self, description, timeout_ms, is_condition_met):
+        deadline = self.schedule.now + timeout_ms * MS
+        while not is_condition_met():
             if self.schedule.now >= deadline:
-                raise Violation(f"no progress after the faults while waiting for {description}: {limit_ms} ms passed")
+                raise Violation(f"no progress after the faults while waiting for {description}: {timeout_ms} ms passed")
             self.schedule.run_until(self.schedule.now + POLL_INTERVAL_MS * MS)
 
     def _has_leader(self):
@@ -459,7 +472,7 @@ class Simulation:
     def _is_at_newest_feature_level(self):
         return all(node.machine.feature_level == limits.FEATURE_LEVEL for node in self.members)
 
-    def _has_enough_successes(self):
+    def _have_enough_ops_succeeded(self):
         return sum(operation.outcome == OK for operation in self.operations) >= SUCCESSFUL_OPERATIONS_MIN
 
     def _are_replicas_caught_up(self):
@@ -469,12 +482,12 @@ class Simulation:
     def _are_watches_caught_up(self):
         revision = self.members[0].machine.revision
         open_watches = [watch for watch in self.watches if watch.is_open]
-        return len(open_watches) == len(self.watchers) and have_watches_reached(open_watches, revision)
+        return len(open_watches) == len(self.watchers) and have_watches_reached_revision(open_watches, revision)
 
     def _are_all_leases_expired(self):
         return all(len(node.machine.leases) == 0 for node in self.members)
 
-    def _probe_node(self, index, node):
+    def _check_node_serves_requests(self, index, node):
         """Require this node to serve a write, and a linearizable read of every register."""
         client = self._new_client(self.settings.clients + index)
         writes = [("put", (key, self.workload.unique_value(client)), None) for key in self.workload.keys[:1]]
@@ -486,21 +499,21 @@ class Simulation:
             if client.operations[-1].outcome != OK:
                 raise Violation(f"node {node.node_id} does not serve: {client.operations[-1]}")
 
-    def _probe_lease(self):
+    def _check_new_lease_expires(self):
         """Require a new lease to expire promptly. Retry after a leader change, because it pauses cluster time."""
         config = self.settings.config
         ttl_ms = LEASE_PROBE_TTL_MS + LEASE_PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
         client = self._new_client(self.settings.clients + len(self.members))
         limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_DELAY_ALLOWANCE_MS
         for attempt in range(LEASE_PROBE_ATTEMPTS):
-            is_finished = partial(self._is_lease_probe_finished, self._highest_term())
+            is_finished = partial(self._has_lease_expired_or_new_term, self._highest_term())
             client.invoke("put_with_ttl", (f"/ttl/probe/{attempt}", b"", LEASE_PROBE_TTL_MS), None, 5_000)
             self._wait_for("the response to a lease grant", 6_000, lambda: not client.is_busy)
             self._wait_for("a due lease to expire", limit_ms, is_finished)
             if self._are_all_leases_expired():
                 return
 
-    def _is_lease_probe_finished(self, term):
+    def _has_lease_expired_or_new_term(self, term):
         return self._are_all_leases_expired() or self._highest_term() != term
 
     def _highest_term(self):
@@ -509,29 +522,29 @@ class Simulation:
     def _check_history(self):
         operations, committed_entries = self.operations, self.checks.view.committed
         revisions = []
-        archive, sessions = EventArchive(), ObservedSessions()
-        reference_machine = replay(committed_entries, revisions, archive, sessions)
+        event_archive, sessions = EventArchive(), ObservedSessions()
+        reference_state_machine = replay(committed_entries, revisions, event_archive, sessions)
         self.deduplicated_writes = sessions.duplicate_count
-        check_replicas({node.node_id: node.machine for node in self.members}, reference_machine)
-        check_reads(operations, archive)
-        check_exactly_once(operations, archive.events)
-        check_removals(operations, archive)
-        check_revocations(committed_entries, archive.events)
-        self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, archive)
-        check_level_1(committed_entries)
-        check_level_2(committed_entries)
-        check_level_3(committed_entries)
-        check_key_lifetimes(archive.events)
-        check_revisions(archive, check_transactions(operations, archive))
-        check_locks(operations, archive)
-        check_mirrors(self.async_store_workload.applications, archive)
-        expiry_check_arguments = revisions, self.checks.delivery_times.by_index, self.settings.drift_ppm
-        self.expired_ttl_keys = check_expiries(operations, archive, *expiry_check_arguments)
-        self.expired_leases = check_leases(operations, archive, *expiry_check_arguments)
+        check_replicas({node.node_id: node.machine for node in self.members}, reference_state_machine)
+        check_reads(operations, event_archive)
+        check_exactly_once(operations, event_archive.events)
+        check_removals(operations, event_archive)
+        check_revocations(committed_entries, event_archive.events)
+        self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, event_archive)
+        check_level_1_compatibility(committed_entries)
+        check_level_2_compatibility(committed_entries)
+        check_level_3_compatibility(committed_entries)
+        check_key_lifetimes(event_archive.events)
+        check_revisions(event_archive, check_transactions(operations, event_archive))
+        check_locks(operations, event_archive)
+        check_mirrors(self.async_store_workload.applications, event_archive)
+        expiry_check_arguments = revisions, self.checks.entry_delivery_times.by_index, self.settings.drift_ppm
+        self.expired_ttl_keys = check_expiries(operations, event_archive, *expiry_check_arguments)
+        self.expired_leases = check_leases(operations, event_archive, *expiry_check_arguments)
         check_unique_ids(operations)
-        check_prefixes(operations, archive)
+        check_prefixes(operations, event_archive)
         check_registers(operations)
-        check_watches(self.watches, archive)
+        check_watches(self.watches, event_archive)
 
     # ---------------------------------------------------------------- messages
 
@@ -546,11 +559,11 @@ class Simulation:
 
     def _start_operator(self, action, node):
         operator = Operator(
-            FIRST_OPERATOR_NUMBER + len(self._clients),
+            FIRST_OPERATOR_CLIENT_NUMBER + len(self._clients),
             tuple(self.fleet.nodes_by_endpoint),
             self.schedule,
             self._client_rng,
-            self._transmit,
+            self._send_client_request,
             self._on_operator_complete,
         )
         self._clients[operator.envelope] = operator
@@ -567,7 +580,9 @@ class Simulation:
         if client_number < self.settings.clients:
             rng.shuffle(endpoints)
         application = application or self.applications.for_client(client_number)
-        client = Client(client_number, tuple(endpoints), self.schedule, application, self._transmit, self._on_complete)
+        client = Client(
+            client_number, tuple(endpoints), self.schedule, application, self._send_client_request, self._on_complete
+        )
         self._clients[client.envelope] = client
         return client
 
@@ -577,9 +592,9 @@ class Simulation:
         rng = self._make_rng(f"watcher {index}")
         env = WatcherEnvironment(self.schedule, self.trace, self.connections, self.checks.report_fact)
         client_host = index % self.settings.clients
-        return Watcher(client, client_host, tuple(self.fleet.nodes_by_endpoint), choose_profile(rng), env, rng)
+        return Watcher(client, client_host, tuple(self.fleet.nodes_by_endpoint), choose_watcher_profile(rng), env, rng)
 
-    def _transmit(self, client_number, endpoint, body):
+    def _send_client_request(self, client_number, endpoint, body):
         node = self.fleet.nodes_by_endpoint[endpoint]
         if not node.is_serving:
             return False
@@ -612,7 +627,7 @@ class Simulation:
         """Draw a message's latency. The writes of one concurrent burst arrive together, except for rare stragglers."""
         if client < FIRST_CONCURRENT_TASK_NUMBER:
             return 100 + int(self._client_rng.expovariate(1 / 200))
-        return STRAGGLER_DELAY_US if self._client_rng.random() < STRAGGLER_CHANCE else CONCURRENT_TASK_LATENCY_US
+        return SLOW_MESSAGE_DELAY_US if self._client_rng.random() < SLOW_MESSAGE_CHANCE else CONCURRENT_TASK_LATENCY_US
 
     def _revoke_access(self, rng):
         return self.revocation_workload.revoke(rng)

@@ -27,8 +27,8 @@ def make_job_starter(rng, started_jobs, is_slow=lambda: True):
             return started_jobs[-1]
         chunk_bytes = rng.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
 
-        def encode_in_small_chunks(machine):
-            return split_chunks(encode(machine), chunk_bytes)
+        def encode_in_small_chunks(state_machine):
+            return split_chunks(encode(state_machine), chunk_bytes)
 
         started_jobs.append(SlicedJob(name, job_function, encode_in_small_chunks, rng.choice((1, 5, 40))))
         return started_jobs[-1]

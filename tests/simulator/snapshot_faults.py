@@ -16,15 +16,15 @@ DOWNTIME_MAX_US = 2 * SECOND
 CORRUPTION_VARIANT_COUNT = 3
 """The number of variants of `corrupt_snapshot`, which are equally likely."""
 LAGGING_FOLLOWER_MIN_NODES = 3
-RECEIVER_STEPS = ("stage", "staged", "install", "load")
+SNAPSHOT_RECEIVE_STEPS = ("stage", "staged", "install", "load")
 """The steps of a node that receives a snapshot."""
 
 
 class SnapshotFaults:
     """Injects snapshot faults until `stop_all` is called."""
 
-    def __init__(self, schedule, nodes, network):
-        self._schedule = schedule
+    def __init__(self, scheduler, nodes, network):
+        self._schedule = scheduler
         self._nodes = nodes
         self._network = network
         self._running = True
@@ -47,27 +47,30 @@ class SnapshotFaults:
         if not running_nodes:
             return NO_TARGET
         # The receiver's steps get more weight, because they are the rarest.
-        step = rng.choice((*SNAPSHOT_STEPS, *RECEIVER_STEPS, *RECEIVER_STEPS))
+        snapshot_step = rng.choice((*SNAPSHOT_STEPS, *SNAPSHOT_RECEIVE_STEPS, *SNAPSHOT_RECEIVE_STEPS))
         target_component = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
         delay_us = rng.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
         downtime_us = rng.randrange(DOWNTIME_MAX_US)
-        lagging_node = self._choose_non_leader(rng) if step in (*RECEIVER_STEPS, "send") else None
+        lagging_node = self._choose_non_leader(rng) if snapshot_step in (*SNAPSHOT_RECEIVE_STEPS, "send") else None
         if lagging_node is not None:
             # Crash the node instead of isolating it, because a partition may heal at any time.
             self._take_offline(lagging_node, should_crash=True)
-        node = lagging_node if lagging_node is not None and step != "send" else rng.choice(running_nodes)
+        node = lagging_node if lagging_node is not None and snapshot_step != "send" else rng.choice(running_nodes)
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
-        if step == "send" and leaders:
+        if snapshot_step == "send" and leaders:
             node = leaders[-1]
-        if step == "start":
+        if snapshot_step == "start":
             # Only a restart reaches this step.
             node.crash()
             self._schedule.after(MS, node.boot_if_down, node.boot_epoch)
         boot_epoch = node.boot_epoch + (not node.is_up)
-        injection_call = (self._inject_now, node, boot_epoch, target_component, downtime_us)
-        node.snapshot_steps.call_at_step(step, lambda: self._schedule.after(delay_us, *injection_call))
+        fault_callback_and_args = (self._crash_kill_or_isolate, node, boot_epoch, target_component, downtime_us)
+        node.snapshot_steps.call_at_step(
+            snapshot_step, lambda: self._schedule.after(delay_us, *fault_callback_and_args)
+        )
         return (
-            f"{target_component or 'all'} of node {node.node_id}, {delay_us / MS} ms after it reaches the step {step}"
+            f"{target_component or 'all'} of node {node.node_id}, {delay_us / MS} "
+            f"ms after it reaches the step {snapshot_step}"
         )
 
     def corrupt_snapshot(self, node, downtime_us, may_lose_all_snapshots):
@@ -76,12 +79,16 @@ class SnapshotFaults:
         The newest snapshot is corrupted while the node is down, or while the leader sends it to a lagging follower.
         """
         leaders = [other for other in self._nodes if other.is_up and other.role.role == "leader"]
-        others = [other for other in self._nodes if other.is_up and other not in leaders]
-        if downtime_us % CORRUPTION_VARIANT_COUNT == 0 and leaders and len(others) >= LAGGING_FOLLOWER_MIN_NODES - 1:
-            self._take_offline(others[0], should_crash=True)
+        running_non_leaders = [other for other in self._nodes if other.is_up and other not in leaders]
+        if (
+            downtime_us % CORRUPTION_VARIANT_COUNT == 0
+            and leaders
+            and len(running_non_leaders) >= LAGGING_FOLLOWER_MIN_NODES - 1
+        ):
+            self._take_offline(running_non_leaders[0], should_crash=True)
             leader = leaders[-1]
             leader.snapshot_steps.call_at_step("send", leader.disk.corrupt_newest_snapshot_silently)
-            return f"node {others[0].node_id} lags, and node {leader.node_id} sends it a corrupt snapshot"
+            return f"node {running_non_leaders[0].node_id} lags, and node {leader.node_id} sends it a corrupt snapshot"
         node.crash()
         self._schedule.after(downtime_us, node.boot_if_down, node.boot_epoch)
         if downtime_us % CORRUPTION_VARIANT_COUNT == 1 and may_lose_all_snapshots:
@@ -92,7 +99,7 @@ class SnapshotFaults:
         )
         return f"node {node.node_id} is down, {description}"
 
-    def _inject_now(self, node, boot_epoch, target_component, downtime_us):
+    def _crash_kill_or_isolate(self, node, boot_epoch, target_component, downtime_us):
         if not self._running or not node.is_up or node.boot_epoch != boot_epoch:
             return
         if target_component == LINKS:
@@ -113,13 +120,13 @@ class SnapshotFaults:
             node.crash()
         else:
             self._network.isolate(node.node_id, inward=True, outward=True, reset=False)
-        self._rejoin_when_purged(node, node.boot_epoch, self._schedule.now + PURGE_WAIT_TIMEOUT_US)
+        self._rejoin_after_peers_purge_log(node, node.boot_epoch, self._schedule.now + PURGE_WAIT_TIMEOUT_US)
 
-    def _rejoin_when_purged(self, node, boot_epoch, deadline):
+    def _rejoin_after_peers_purge_log(self, node, boot_epoch, deadline):
         last_index = node.disk.log_bounds[1]
         purged_index = max(other.disk.log_bounds[0] for other in self._nodes if other is not node)
         if purged_index > last_index or self._schedule.now >= deadline or not self._running:
             self._network.rejoin(node.node_id)
             node.boot_if_down(boot_epoch)
         else:
-            self._schedule.after(PURGE_POLL_INTERVAL_US, self._rejoin_when_purged, node, boot_epoch, deadline)
+            self._schedule.after(PURGE_POLL_INTERVAL_US, self._rejoin_after_peers_purge_log, node, boot_epoch, deadline)

@@ -14,7 +14,7 @@ RESTART_CHANCE = 0.6
 RESTART_MAX_DELAY_US = 500 * MS
 
 
-def fail_snapshot_read(schedule, rng, node):
+def fail_snapshot_read(scheduler, rng, node):
     """Make one of the node's next snapshot reads fail. Returns a description of the fault."""
     if not node.is_up:
         return NO_TARGET
@@ -26,6 +26,6 @@ def fail_snapshot_read(schedule, rng, node):
     node.disk.fail_snapshot_read(successes_before_failure)
     if should_restart:
         node.crash()
-        schedule.after(rng.randrange(RESTART_MAX_DELAY_US), node.boot_if_down, node.boot_epoch)
+        scheduler.after(rng.randrange(RESTART_MAX_DELAY_US), node.boot_if_down, node.boot_epoch)
     restart_text = "restarts, " if should_restart else ""
     return f"node {node.node_id} {restart_text}reads {successes_before_failure} snapshots and then fails"

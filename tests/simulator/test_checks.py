@@ -37,7 +37,7 @@ from tests.simulator.checks.facts import (
     SnapshotLoadRequested,
     Violation,
 )
-from tests.simulator.checks.feature_levels import check_level_1
+from tests.simulator.checks.feature_levels import check_level_1_compatibility
 from tests.simulator.checks.key_lifetimes import check_key_lifetimes
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.locks import check_locks
@@ -55,7 +55,7 @@ from tests.simulator.checks.unique_ids import check_unique_ids
 from tests.simulator.checks.watches import check_no_leaked_watches, check_watches
 from tests.simulator.digest import state_digest
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation, WatchHistory
-from tests.simulator.revocation_workload import REVOCATION_PREFIX, REVOKED_USER
+from tests.simulator.revocation_workload import REVOKED_USER, REVOKED_USER_KEY_PREFIX
 from tests.simulator.schedule import MS
 
 
@@ -91,27 +91,27 @@ def report_digest(stream, sha256, digest_index=2):
     stream.checks.report_fact(EntriesDelivered(1, (report_entry,)))
 
 
-def snapshot_fact(index, chain=b"c"):
+def snapshot_reported_event(index, chain=b"c"):
     return facts.SnapshotReported(1, local.SnapshotDone(index, 1, chain, 100, b"s", 0, b""))
 
 
-def frame_fact(*keys_and_revisions, has_more=False):
+def watch_frame_event(*keys_and_revisions, has_more=False):
     """Return a watch frame with a delete event for each (key, revision)."""
     events = tuple((DELETE_EVENT, (key, None, 0, revision, 0, 0, 0), None) for key, revision in keys_and_revisions)
     return facts.WatchFrameReceived(WATCH, (FRAME_EVENTS, events, keys_and_revisions[-1][1], has_more))
 
 
-def ttl_read_fact(*value, interval):
+def ttl_key_read_event(*value, interval):
     return OperationCompleted(completed_operation("get", "/ttl/1", result=value or (None,), interval=interval))
 
 
 WATCH = WatchHistory(1, WatchOptions(("/a/",)), 5)
-SUBSCRIPTION = facts.WatchSubscribed(WATCH, 5)
-GRANT = completed_operation("put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(1_000, 2_000))
-REPEATED_GRANT = completed_operation(
+WATCH_SUBSCRIBED_EVENT = facts.WatchSubscribed(WATCH, 5)
+TTL_PUT = completed_operation("put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(1_000, 2_000))
+REPEATED_TTL_PUT = completed_operation(
     "put_with_ttl", "/ttl/1", b"a", 10, result=(2, 1, None, False), interval=(3_000, 4_000)
 )
-CLEARING_PUT = completed_operation("put", "/ttl/1", b"b", result=(3, 2, None), interval=(3_000, 4_000))
+TTL_CLEARING_PUT = completed_operation("put", "/ttl/1", b"b", result=(3, 2, None), interval=(3_000, 4_000))
 ENTRY_2, ENTRY_3 = entry(2, 1, b"x"), entry(3, 1, b"y")
 
 
@@ -166,10 +166,10 @@ NODE_VIOLATIONS = {
     ),
     "purges its log up to 2": lambda stream: stream.checks.report_fact(PurgeIssued(1, 2, ((2, 1),))),
     "no such snapshot": lambda stream: stream.checks.report_fact(facts.LogStartMoved(3, 2, 1, installed=True)),
-    "and has applied 2": lambda stream: stream.checks.report_fact(snapshot_fact(3)),
+    "and has applied 2": lambda stream: stream.checks.report_fact(snapshot_reported_event(3)),
     "a different snapshot": lambda stream: (
-        stream.checks.report_fact(snapshot_fact(2)),
-        stream.checks.report_fact(snapshot_fact(2, b"d")),
+        stream.checks.report_fact(snapshot_reported_event(2)),
+        stream.checks.report_fact(snapshot_reported_event(2, b"d")),
     ),
     "is already at 2": lambda stream: stream.checks.report_fact(SnapshotLoadRequested(1, 2, 1, installed=True)),
     "does not match the log": lambda stream: (
@@ -195,15 +195,19 @@ CLIENT_VIOLATIONS = {
     "read an older revision": [
         OperationCompleted(completed_operation("get", "/k", result=(None,), revision=6, seen_revision=7))
     ],
-    r"expired 0\.001 ms before": [OperationCompleted(GRANT), ttl_read_fact(interval=(9_000, 10_999))],
+    r"expired 0\.001 ms before": [OperationCompleted(TTL_PUT), ttl_key_read_event(interval=(9_000, 10_999))],
     "its TTL was cleared": [
-        OperationCompleted(GRANT),
-        OperationCompleted(CLEARING_PUT),
-        ttl_read_fact(interval=(90_000, 90_001)),
+        OperationCompleted(TTL_PUT),
+        OperationCompleted(TTL_CLEARING_PUT),
+        ttl_key_read_event(interval=(90_000, 90_001)),
     ],
-    "recreated": [OperationCompleted(GRANT), OperationCompleted(REPEATED_GRANT)],
-    "5 after 5 was complete": [SUBSCRIPTION, frame_fact(("/a/1", 5)), frame_fact(("/a/2", 5))],
-    "5 was incomplete": [SUBSCRIPTION, frame_fact(("/a/1", 5), has_more=True), frame_fact(("/a/1", 6))],
+    "recreated": [OperationCompleted(TTL_PUT), OperationCompleted(REPEATED_TTL_PUT)],
+    "5 after 5 was complete": [WATCH_SUBSCRIBED_EVENT, watch_frame_event(("/a/1", 5)), watch_frame_event(("/a/2", 5))],
+    "5 was incomplete": [
+        WATCH_SUBSCRIBED_EVENT,
+        watch_frame_event(("/a/1", 5), has_more=True),
+        watch_frame_event(("/a/1", 6)),
+    ],
     "no event": [facts.WatchEventsDelivered(WATCH, 5, ())],
     "goes back to 2": [facts.WatchProgressReported(WATCH, 5), facts.WatchProgressReported(WATCH, 2)],
 }
@@ -248,7 +252,7 @@ def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_qu
 # ---------------------------------------------------------------- history checks
 
 
-def archive_from(*payloads):
+def event_archive_from_commands(*payloads):
     """Return the archive of a log with these commands, stamped 100 ms apart."""
     archive = EventArchive()
     replay(
@@ -260,7 +264,7 @@ def archive_from(*payloads):
 
 
 def archive_with_revisions(*revisions):
-    archive = archive_from()
+    archive = event_archive_from_commands()
     archive.events = [(f"/k/{revision}", b"", revision, revision, 1, 0, 0) for revision in revisions]
     return archive
 
@@ -269,11 +273,13 @@ PUT, DELETE = payload("put", "/k", b"a"), payload("delete", "/k")
 LEASE_COMMANDS = (payload("lease_grant", 50), *(payload("put", key, b"", False, 1) for key in ("/a", "/b")))
 LEASE_REVISIONS_AND_TIMES = [1, 1, 2, 3, 4], [0, 0, 0, 0, 50 * MS]
 """The revision and the commit time at each index of a log that starts with `LEASE_COMMANDS`."""
-EXPIRY_ARCHIVE = archive_from(payload("put_with_ttl", "/ttl/1", b"a", 10), payload("expire", ((1, 0),)))
+TTL_EXPIRY_EVENT_ARCHIVE = event_archive_from_commands(
+    payload("put_with_ttl", "/ttl/1", b"a", 10), payload("expire", ((1, 0),))
+)
 LEASE_GRANT = completed_operation("lease_grant", 50, result=(1,), revision=1, interval=(5_000, 5_500))
 LOCK_COMMANDS = (payload("lease_grant", 50), payload("lock", f"{LOCKS_PREFIX}a", 1))
 LOCK_REQUEST = completed_operation("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(2, 0))
-STALE_TOKEN_COMMANDS = (
+STALE_FENCING_TOKEN_COMMANDS = (
     *LOCK_COMMANDS,
     payload("delete", f"{LOCKS_PREFIX}a/1"),
     payload("put", f"{FENCED_PREFIX}a", b"2 x"),
@@ -282,11 +288,11 @@ DECREASING_TOKEN_COMMANDS = (
     payload("put", f"{async_store_workload.FENCED_PREFIX}a", b"3"),
     payload("put", f"{async_store_workload.FENCED_PREFIX}a", b"2"),
 )
-MOVE_TXN_AND_RESULT = (
+MOVE_KEY_TXN_AND_RESULT = (
     ((("exists", "/k", True),), (("delete", "/k"), ("put", "/new", b"2")), ()),
     (True, ((1, None), (3, 1, None))),
 )
-OVERLAPPING_ALLOCATIONS = [
+OVERLAPPING_ID_ALLOCATIONS = [
     completed_operation("allocate_id", "ids", 3, result=(1,)),
     completed_operation("allocate_id", "ids", 1, result=(3,), interval=(3, 4)),
 ]
@@ -306,17 +312,19 @@ HISTORY_VIOLATIONS = {
         [completed_operation("put", "/k", b"a", result=(2, 1, None))], []
     ),
     "written 2 times": lambda: check_exactly_once(
-        [completed_operation("put", "/k", b"a", outcome=UNCERTAIN)], archive_from(PUT, PUT).events
+        [completed_operation("put", "/k", b"a", outcome=UNCERTAIN)], event_archive_from_commands(PUT, PUT).events
     ),
     "no client wrote": lambda: check_exactly_once(
-        [completed_operation("put", "/k", b"a", outcome=REJECTED)], archive_from(PUT).events
+        [completed_operation("put", "/k", b"a", outcome=REJECTED)], event_archive_from_commands(PUT).events
     ),
     "moved 2 times": lambda: check_exactly_once(
-        OVERLAPPING_ALLOCATIONS[:1], archive_from(*2 * (payload("allocate_id", "ids", 3),)).events
+        OVERLAPPING_ID_ALLOCATIONS[:1], event_archive_from_commands(*2 * (payload("allocate_id", "ids", 3),)).events
     ),
-    "twice": lambda: check_unique_ids(OVERLAPPING_ALLOCATIONS),
+    "twice": lambda: check_unique_ids(OVERLAPPING_ID_ALLOCATIONS),
     "absent key": lambda: check_key_lifetimes([tombstone("/a", 4)]),
-    "the key was": lambda: check_reads([completed_operation("get", "/k", result=(None,))], archive_from(PUT)),
+    "the key was": lambda: check_reads(
+        [completed_operation("get", "/k", result=(None,))], event_archive_from_commands(PUT)
+    ),
     "has applied 0": lambda: check_replicas({1: replay([])}, replay([entry(1, 1, PUT)])),
     "differs from the replayed log": lambda: check_replicas(
         {1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])
@@ -325,37 +333,45 @@ HISTORY_VIOLATIONS = {
     "more than one": lambda: check_revisions(archive_with_revisions(2, 2)),
     "has ": lambda: check_prefixes(
         [completed_operation("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))],
-        archive_from(PUT),
+        event_archive_from_commands(PUT),
     ),
-    "unexplained removal of /k": lambda: check_removals([], archive_from(PUT, DELETE)),
+    "unexplained removal of /k": lambda: check_removals([], event_archive_from_commands(PUT, DELETE)),
     "acknowledged but not applied": lambda: check_removals(
-        [completed_operation("delete", "/k", result=(1, None), revision=3)], archive_from(PUT, PUT)
+        [completed_operation("delete", "/k", result=(1, None), revision=3)], event_archive_from_commands(PUT, PUT)
     ),
-    "more than one command": lambda: check_revisions(archive_from(PUT, payload("txn", *MOVE_TXN_AND_RESULT[0]))),
+    "more than one command": lambda: check_revisions(
+        event_archive_from_commands(PUT, payload("txn", *MOVE_KEY_TXN_AND_RESULT[0]))
+    ),
     "instead of": lambda: check_transactions(
-        [completed_operation("txn", *MOVE_TXN_AND_RESULT[0], result=MOVE_TXN_AND_RESULT[1], revision=3)],
-        archive_from(PUT, DELETE, PUT),
+        [completed_operation("txn", *MOVE_KEY_TXN_AND_RESULT[0], result=MOVE_KEY_TXN_AND_RESULT[1], revision=3)],
+        event_archive_from_commands(PUT, DELETE, PUT),
     ),
     "ends lease 1 with": lambda: check_leases(
-        [], archive_from(*LEASE_COMMANDS, payload("delete", "/a")), *LEASE_REVISIONS_AND_TIMES, 0
+        [], event_archive_from_commands(*LEASE_COMMANDS, payload("delete", "/a")), *LEASE_REVISIONS_AND_TIMES, 0
     ),
     "ended 3.0 ms early": lambda: check_leases(
-        [LEASE_GRANT], archive_from(*LEASE_COMMANDS, payload("expire", ((1, 0),))), *LEASE_REVISIONS_AND_TIMES, 0
+        [LEASE_GRANT],
+        event_archive_from_commands(*LEASE_COMMANDS, payload("expire", ((1, 0),))),
+        *LEASE_REVISIONS_AND_TIMES,
+        0,
     ),
     "the queue was": lambda: check_locks(
-        [completed_operation("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))], archive_from(*LOCK_COMMANDS)
+        [completed_operation("lock", f"{LOCKS_PREFIX}a", 1, 0, b"", result=(3, 0))],
+        event_archive_from_commands(*LOCK_COMMANDS),
     ),
-    "written with token 2": lambda: check_locks([LOCK_REQUEST], archive_from(*STALE_TOKEN_COMMANDS)),
-    "expired early": lambda: check_expiries([GRANT], EXPIRY_ARCHIVE, [1, 2, 3], [0, 1_500, 5_000], 0),
-    "a former holder has written": lambda: check_mirrors([], archive_from(*DECREASING_TOKEN_COMMANDS)),
+    "written with token 2": lambda: check_locks(
+        [LOCK_REQUEST], event_archive_from_commands(*STALE_FENCING_TOKEN_COMMANDS)
+    ),
+    "expired early": lambda: check_expiries([TTL_PUT], TTL_EXPIRY_EVENT_ARCHIVE, [1, 2, 3], [0, 1_500, 5_000], 0),
+    "a former holder has written": lambda: check_mirrors([], event_archive_from_commands(*DECREASING_TOKEN_COMMANDS)),
     "while no key had write permission": lambda: check_revocations(
-        [entry(1, 1, payload("put", f"{REVOCATION_PREFIX}1", b"v"))],
-        [READ_ONLY_USER_RECORD, (f"{REVOCATION_PREFIX}1", b"v", 3, 3, 1, 0, 0)],
+        [entry(1, 1, payload("put", f"{REVOKED_USER_KEY_PREFIX}1", b"v"))],
+        [READ_ONLY_USER_RECORD, (f"{REVOKED_USER_KEY_PREFIX}1", b"v", 3, 3, 1, 0, 0)],
     ),
-    "a node of 0.1.0 cannot apply": lambda: check_level_1(
+    "a node of 0.1.0 cannot apply": lambda: check_level_1_compatibility(
         [entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]
     ),
-    "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], archive_from(PUT)),
+    "never delivered": lambda: check_watches([WATCH_WITHOUT_EVENTS], event_archive_from_commands(PUT)),
     "serves 3 watches over 2": lambda: check_no_leaked_watches(1, 3, 2),
 }
 

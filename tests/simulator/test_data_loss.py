@@ -20,8 +20,8 @@ def disk_after_random_writes(seed):
     """Return the disk of a node that stopped after random writes, some of which truncated its log."""
     rng = random.Random(seed)
     disk = Disk(rng, lambda _: None)
-    keeper = MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID)
-    term = keeper.open(0).last.term
+    mark_keeper = MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID)
+    term = mark_keeper.open(0).last.term
     for now in range(1, 20):
         last_index = disk.last.index
         term += rng.random() < 0.3
@@ -30,12 +30,12 @@ def disk_after_random_writes(seed):
         writes = [
             local.Write(now, first_index if first_index <= last_index else 0, (entry,), HardState(term, OLD_NODE_ID))
         ]
-        keeper.before_write(writes)
+        mark_keeper.before_write(writes)
         disk.write(writes)
-        keeper.after_write(writes)
-        keeper.tick(now)
+        mark_keeper.after_write(writes)
+        mark_keeper.tick(now)
         disk.finish_sync()
-    keeper.close()
+    mark_keeper.close()
     disk.close()
     return disk
 
@@ -45,19 +45,19 @@ def test_data_loss_forces_new_node_id_and_keeps_the_intact_log(loss):
     detected_count = 0
     for seed in range(60):
         disk = disk_after_random_writes(seed)
-        remaining = getattr(disk, loss)()
-        if remaining is None:
+        surviving_log_state = getattr(disk, loss)()
+        if surviving_log_state is None:
             continue
         detected_count += 1
         with pytest.raises(RaftStateLost):
             MarkKeeper(disk.mark, disk, 0, OLD_NODE_ID, CLUSTER_ID).open(0, (1, 2))
-        known_mark = disk.mark.read_mark()
-        if known_mark is None:
+        stored_durable_mark = disk.mark.read_mark()
+        if stored_durable_mark is None:
             continue
-        recovered = MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,))
-        assert recovered.last == remaining.last
-        assert recovered.hard_state == max(remaining.hard_state, known_mark.hard_state)
+        recovered_log_state = MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,))
+        assert recovered_log_state.last == surviving_log_state.last
+        assert recovered_log_state.hard_state == max(surviving_log_state.hard_state, stored_durable_mark.hard_state)
         disk.finish_sync()
         disk.close()
-        assert MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,)) == recovered
+        assert MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,)) == recovered_log_state
     assert detected_count > 30

@@ -14,14 +14,14 @@ from tests.simulator.memory_files import MemorySnapshots
 from tests.simulator.schedule import MS, SECOND
 from tests.simulator.settings import Options, choose_settings
 from tests.simulator.simulation import CLUSTER_ID, Simulation
-from tests.simulator.snapshot_steps import STATE_LOSS_STEPS
+from tests.simulator.snapshot_steps import DIVERGENCE_RECOVERY_STEPS
 
 pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
 
-FAULT_PHASE_S = 12.0
+FAULT_PHASE_DURATION_S = 12.0
 POLL_INTERVAL_US = 5 * MS
 DOWNTIME_US = 300 * MS
-WRITER_CLIENT, DIGEST_CLIENT = 5_000, 5_001
+WRITER_CLIENT_NUMBER, DIGEST_CLIENT_NUMBER = 5_000, 5_001
 
 
 def divergence_settings(seed, nodes):
@@ -62,17 +62,20 @@ class DivergenceScenario:
         self.crash_step = crash_step
         self.leader_crashes = leader_crashes
         self.victim = None
-        self.was_leader = False
-        self.writer, self.digest_client = simulation._new_client(WRITER_CLIENT), simulation._new_client(DIGEST_CLIENT)
+        self.was_victim_leader = False
+        self.writer, self.digest_client = (
+            simulation._new_client(WRITER_CLIENT_NUMBER),
+            simulation._new_client(DIGEST_CLIENT_NUMBER),
+        )
         self._is_corrupted = self._is_digest_requested = False
         self._boot_epoch = 0
         simulation.schedule.at(SECOND, self.poll)
 
     def poll(self):
-        self._advance()
+        self._run_next_scenario_phase()
         self.simulation.schedule.after(POLL_INTERVAL_US, self.poll)
 
-    def _advance(self):
+    def _run_next_scenario_phase(self):
         writes = self.writer.operations
         if len(writes) < 2 or writes[-1].outcome != OK:
             if not self.writer.is_busy:
@@ -86,17 +89,21 @@ class DivergenceScenario:
             self._monitor_recovery()
 
     def _corrupt_follower(self):
-        if not self._are_all_ready():
+        if not self._are_all_nodes_ready():
             # A lagging node might otherwise receive a snapshot of the corrupt state.
             return False
         followers = [node for node in self.simulation.nodes.values() if node.is_up and node.role.role == "follower"]
         for node in followers:
-            files = [bytes(node.disk.directory.files[name]) for name in node.disk.directory.snapshot_names]
+            snapshot_contents = [bytes(node.disk.directory.files[name]) for name in node.disk.directory.snapshot_names]
             # A node with its whole log would immediately rebuild the correct state.
-            is_purged = node.disk.log_bounds[0] and not node.disk.unsynced
-            if is_purged and files and all(TRUE_VALUE in file and b"later" in file for file in files):
+            is_log_purged = node.disk.log_bounds[0] and not node.disk.unsynced
+            if (
+                is_log_purged
+                and snapshot_contents
+                and all(TRUE_VALUE in file and b"later" in file for file in snapshot_contents)
+            ):
                 node.crash()
-                assert falsify(MemorySnapshots(node.disk.directory, CLUSTER_ID)) == len(files)
+                assert falsify(MemorySnapshots(node.disk.directory, CLUSTER_ID)) == len(snapshot_contents)
                 self.victim = node
                 self.simulation.checks.view.corrupted_nodes.add(node.node_id)
                 node.boot()
@@ -105,20 +112,20 @@ class DivergenceScenario:
 
     def _request_digest(self):
         victim = self.victim
-        if not self._are_all_ready():
+        if not self._are_all_nodes_ready():
             return
         if self.victim_is_leader and victim.role.role != "leader":
             leader = victim.role.leader_id
             if leader:
                 self.simulation.nodes[leader].transfer_leadership(victim.node_id)
             return
-        self.was_leader = victim.role.role == "leader"
+        self.was_victim_leader = victim.role.role == "leader"
         if self.crash_step == "discard":
             self._arm_crash_at_step(victim)
         self.digest_client.invoke("digest", (), None, 5_000, recorded_args=("",))
         self._is_digest_requested, self._boot_epoch = True, victim.boot_epoch
 
-    def _are_all_ready(self):
+    def _are_all_nodes_ready(self):
         """Whether all nodes have caught up. A lagging node would skip the digest."""
         return all(
             node.is_up and node._kv_server is not None and node._kv_server.ready
@@ -137,8 +144,8 @@ class DivergenceScenario:
         self.simulation.schedule.after(DOWNTIME_US, node.boot_if_down, node.boot_epoch)
 
     def _monitor_recovery(self):
-        victim, digests = self.victim, self.simulation.checks.digests
-        if victim.node_id in digests.nodes_without_state:
+        victim, digest_checker = self.victim, self.simulation.checks.digests
+        if victim.node_id in digest_checker.nodes_awaiting_snapshot:
             has_restarted = victim.is_up and victim.boot_epoch > self._boot_epoch
             if has_restarted and self.crash_step:
                 self._arm_crash_at_step(victim)
@@ -146,7 +153,11 @@ class DivergenceScenario:
             if self.leader_crashes and has_restarted and leader is not None and leader.is_up:
                 self.leader_crashes -= 1
                 self._crash_and_restart(leader)
-        elif digests.replaced_state_count and len(self.digest_client.operations) == 1 and self._are_all_ready():
+        elif (
+            digest_checker.divergence_recovery_count
+            and len(self.digest_client.operations) == 1
+            and self._are_all_nodes_ready()
+        ):
             self.digest_client.invoke("digest", (), None, 5_000, recorded_args=("",))
 
 
@@ -155,14 +166,14 @@ def run_scenario(monkeypatch, seed, nodes=3, *, victim_is_leader=False, crash_st
     monkeypatch.setattr(
         "tests.simulator.simulation.choose_settings", lambda options: divergence_settings(options.seed, nodes)
     )
-    simulation = Simulation(Options(seed, nodes, FAULT_PHASE_S, ()))
+    simulation = Simulation(Options(seed, nodes, FAULT_PHASE_DURATION_S, ()))
     scenario = DivergenceScenario(
         simulation, victim_is_leader=victim_is_leader, crash_step=crash_step, leader_crashes=leader_crashes
     )
     simulation.run()
     digests = simulation.checks.digests
     assert scenario.victim is not None, "no node's state was corrupted"
-    assert digests.replaced_state_count == 1
+    assert digests.divergence_recovery_count == 1
     assert scenario.victim.counts["snapshots_requested"] > 0
     assert not simulation.checks.view.corrupted_nodes
     assert [operation.outcome for operation in scenario.digest_client.operations] == [OK, OK]
@@ -181,7 +192,7 @@ def test_diverged_follower_replaces_its_state(seed, monkeypatch):
 
 def test_diverged_leader_replaces_its_state(monkeypatch):
     scenario = run_scenario(monkeypatch, 0, victim_is_leader=True)
-    assert scenario.was_leader
+    assert scenario.was_victim_leader
 
 
 def test_diverged_node_recovers_despite_leader_crashes(monkeypatch):
@@ -189,7 +200,7 @@ def test_diverged_node_recovers_despite_leader_crashes(monkeypatch):
     assert scenario.leader_crashes == 0
 
 
-@pytest.mark.parametrize("step", [*STATE_LOSS_STEPS, "stage", "staged", "load"])
+@pytest.mark.parametrize("step", [*DIVERGENCE_RECOVERY_STEPS, "stage", "staged", "load"])
 def test_diverged_node_survives_a_crash_at_each_recovery_step(step, monkeypatch):
     scenario = run_scenario(monkeypatch, 1, crash_step=step)
     assert scenario.victim.counts[f"stopped at {step}"] == 1

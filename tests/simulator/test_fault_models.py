@@ -19,7 +19,7 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
 from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.durable_mark import DurableMark, decode, encode
-from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.recovery import LogBase
 from danube_raft.wire import local
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry, HardState
@@ -34,7 +34,7 @@ from tests.simulator.simulation import Simulation
 from tests.simulator.slow_jobs import make_job_starter
 
 
-def log_write(seq):
+def make_log_write(seq):
     entry = Entry(seq, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"")
     return local.Write(seq, 0, (entry,), HardState(1, 0) if seq == 1 else None)
 
@@ -43,26 +43,26 @@ def log_write(seq):
 
 
 def test_disk_reports_writes_durable_only_after_fsync():
-    synced = []
-    disk = Disk(random.Random(1), lambda change: synced.append(change[0]))
+    synced_write_seqs = []
+    disk = Disk(random.Random(1), lambda change: synced_write_seqs.append(change[0]))
     disk.open()
-    disk.write((log_write(1), log_write(2)))
-    assert synced == []
+    disk.write((make_log_write(1), make_log_write(2)))
+    assert synced_write_seqs == []
     assert len(disk.read(1, 2, 1_000)) == 2, "an unsynced write must be readable"
     disk.finish_sync()
-    assert synced == [1, 2]
+    assert synced_write_seqs == [1, 2]
 
 
-def test_disk_crash_keeps_and_reports_a_prefix_of_unsynced_writes():
+def test_disk_crash_keeps_prefix_of_unsynced_writes_and_reports_it_durable():
     surviving_counts = set()
     for seed in range(40):
         synced = []
         disk = Disk(random.Random(seed), lambda change, synced=synced: synced.append(change.seq))
         disk.open()
-        disk.write((log_write(1),))
+        disk.write((make_log_write(1),))
         disk.finish_sync()
         for seq in (2, 3, 4):
-            disk.write((log_write(seq),))
+            disk.write((make_log_write(seq),))
         disk.crash()
         assert disk.open().last.index == len(synced)
         assert synced == list(range(1, len(synced) + 1))
@@ -75,7 +75,7 @@ def test_disk_crash_can_tear_a_group_of_writes():
     for seed in range(40):
         disk = Disk(random.Random(seed), lambda change: None)
         disk.open()
-        disk.write((log_write(1), log_write(2), log_write(3)))
+        disk.write((make_log_write(1), make_log_write(2), make_log_write(3)))
         disk.crash()
         last_index = disk.open().last.index
         surviving_counts.add(last_index)
@@ -90,7 +90,7 @@ def test_failed_log_write_may_or_may_not_survive_a_crash():
         disk.open()
         disk.fail_next_write()
         with pytest.raises(DiskFailed):
-            disk.write((log_write(1),))
+            disk.write((make_log_write(1),))
         disk.crash()
         outcomes.add(disk.open().last.index)
     assert outcomes == {0, 1}
@@ -102,7 +102,7 @@ def test_failed_durable_mark_write_may_or_may_not_survive_a_crash(when, survivin
     for seed in range(40):
         disk = Disk(random.Random(seed), lambda change: None)
         disk.open()
-        disk.write((log_write(1),))
+        disk.write((make_log_write(1),))
         disk.fail_next_write(when)
         with pytest.raises(DiskFailed):
             disk.mark.write(0, encode(7, DurableMark()))
@@ -221,10 +221,10 @@ class ProcessHarness:
         self.send_failures = []
         self.echo = EchoHandler()
         clock = MonotonicClock(self.schedule, random.Random(1))
-        self.process = Process(self.schedule, random.Random(1), clock, self.echo, "echo", self._emit)
+        self.process = Process(self.schedule, random.Random(1), clock, self.echo, "echo", self._record_outbox)
         self.process.start(0)
 
-    def _emit(self, name, outbox):
+    def _record_outbox(self, name, outbox):
         self.sent += [message for _, message in outbox]
         send_failures, self.send_failures = self.send_failures, []
         return send_failures
@@ -247,7 +247,7 @@ def test_resumed_process_handles_queued_messages_before_timers():
     assert harness.echo.wake_at == NEVER
 
 
-def test_process_output_waits_for_fsync_and_is_lost_on_exit():
+def test_outgoing_messages_wait_for_fsync_and_are_lost_on_process_exit():
     harness = ProcessHarness()
     sync_times = []
     harness.process.iteration_duration_us = lambda now: 500 * MS
@@ -274,18 +274,18 @@ def test_handler_error_fails_the_simulation_unless_injected(error, method_name):
         raise error
 
     harness = ProcessHarness()
-    exits = []
+    exit_calls = []
     harness.run_for(1)
     setattr(harness.echo, method_name, raise_error)
-    harness.process.on_exit = lambda: exits.append(True)
+    harness.process.on_exit = lambda: exit_calls.append(True)
     harness.process.deliver([("edge", "a")])
     with pytest.raises(type(error)):
         harness.run_for(1)
-    harness.process.is_failure_expected = lambda: True
+    harness.process.is_disk_failure_expected = lambda: True
     harness.process.deliver([("edge", "b")])
     if isinstance(error, DiskFailed):
         harness.run_for(1)
-        assert exits == [True]
+        assert exit_calls == [True]
         assert not harness.process.is_alive
     else:
         with pytest.raises(Corrupt):
@@ -307,7 +307,7 @@ def disk_with_entries(entry_count, seed=1):
 
 
 def write_test_snapshot(disk, index):
-    writer = MemorySnapshots(disk.directory, 77).writer(index, 1, ZERO_CHAIN)
+    writer = MemorySnapshots(disk.directory, 77).writer(index, 1, ZERO_CHAIN_HASH)
     writer.write(b"state" * 50)
     return writer.commit()
 
@@ -321,9 +321,9 @@ def test_disk_crash_can_revert_a_log_purge():
         assert disk.log_bounds == (3, 5)
         assert durable_changes == []
         disk.crash()
-        purged = disk.open().purged.index
-        assert durable_changes == ([LogStartChange(3, 0, installed=False)] if purged else [])
-        outcomes.add(purged)
+        purged_index = disk.open().purged.index
+        assert durable_changes == ([LogStartChange(3, 0, installed=False)] if purged_index else [])
+        outcomes.add(purged_index)
     assert outcomes == {0, 3}
 
 
@@ -331,7 +331,7 @@ def test_snapshot_install_point_is_durable_only_after_fsync():
     outcomes = set()
     for seed in range(20):
         disk, durable_changes = disk_with_entries(5, seed)
-        disk.install_snapshot(9, 2, ZERO_CHAIN, LogBase())
+        disk.install_snapshot(9, 2, ZERO_CHAIN_HASH, LogBase())
         assert durable_changes == []
         if seed % 2:
             disk.finish_sync()
@@ -350,14 +350,14 @@ def loadable_snapshot_indexes(disk):
     return [meta.index for meta in store.list_snapshots().candidates]
 
 
-def test_read_fault_spares_the_only_usable_snapshot():
+def test_read_error_is_never_injected_into_the_only_usable_snapshot():
     """A snapshot from before the start of the log is not usable, and neither is one that conflicts with the log."""
     disk, _ = disk_with_entries(9)
     write_test_snapshot(disk, 4)
     write_test_snapshot(disk, 8)
     disk.purge(6, LogBase())
     disk.finish_sync()
-    writer = MemorySnapshots(disk.directory, 77).writer(9, 2, ZERO_CHAIN)
+    writer = MemorySnapshots(disk.directory, 77).writer(9, 2, ZERO_CHAIN_HASH)
     writer.write(b"of another log")
     writer.commit()
     for successes_before_failure in range(3):
@@ -370,7 +370,7 @@ def test_read_fault_spares_the_only_usable_snapshot():
     assert disk.has_failed()
 
 
-def test_slowed_snapshot_job_writes_identical_file_in_more_polls():
+def test_slowing_a_snapshot_job_does_not_change_the_written_file():
     """The simulator tests the product's snapshots only if its slow jobs write identical files."""
     machine = populated_machine()
 
@@ -379,7 +379,7 @@ def test_slowed_snapshot_job_writes_identical_file_in_more_polls():
             SNAPSHOT_PROCESS_NAME,
             partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryDirectory(), 77), Counter()), machine),
         )
-        job.send_input(ZERO_CHAIN)
+        job.send_input(ZERO_CHAIN_HASH)
         for polls in itertools.count(1):
             outcome = job.poll()
             if outcome is not None:
@@ -398,7 +398,7 @@ def test_slowed_snapshot_job_writes_identical_file_in_more_polls():
 # ---------------------------------------------------------------- partial partitions
 
 
-def reachable_senders(links, node):
+def nodes_that_can_reach(links, node):
     return {
         sender for (sender, receiver), link in links.items() if receiver == node and not (link.is_cut or link.is_down)
     }
@@ -409,17 +409,23 @@ def test_ring_partition_gives_each_node_a_different_majority(nodes):
     """A minority would be an ordinary partition, and reaching all nodes would be no partition at all."""
     simulation = Simulation(Options(1, nodes))
     assert simulation.nemesis._ring()
-    senders = {node: reachable_senders(simulation.network.links, node) | {node} for node in simulation.nodes}
-    assert all(nodes < 2 * len(group) < 2 * nodes for group in senders.values())
-    assert len({frozenset(group) for group in senders.values()}) == nodes
-    assert all(node in senders[other] for node in senders for other in senders[node])
+    reachable_nodes_by_node = {
+        node: nodes_that_can_reach(simulation.network.links, node) | {node} for node in simulation.nodes
+    }
+    assert all(nodes < 2 * len(reachable_nodes) < 2 * nodes for reachable_nodes in reachable_nodes_by_node.values())
+    assert len({frozenset(reachable_nodes) for reachable_nodes in reachable_nodes_by_node.values()}) == nodes
+    assert all(
+        node in reachable_nodes_by_node[other]
+        for node in reachable_nodes_by_node
+        for other in reachable_nodes_by_node[node]
+    )
 
 
 @pytest.mark.parametrize("nodes", [3, 4, 5, 7])
 def test_bridge_partition_joins_two_sides_through_one_node(nodes):
     simulation = Simulation(Options(1, nodes))
     assert simulation.nemesis._bridge()
-    senders = {node: reachable_senders(simulation.network.links, node) for node in simulation.nodes}
+    senders = {node: nodes_that_can_reach(simulation.network.links, node) for node in simulation.nodes}
     (bridge_node,) = [node for node in senders if len(senders[node]) == nodes - 1]
     for node in senders.keys() - {bridge_node}:
         assert bridge_node in senders[node]

@@ -113,19 +113,19 @@ def _random_history(rng, size):
 
 def _is_linearizable_by_brute_force(history):
     """Try every order of the known operations with every subset of the others."""
-    determinate = [operation for operation in history if operation.is_determinate]
-    uncertain = [operation for operation in history if not operation.is_determinate]
+    determinate_ops = [operation for operation in history if operation.is_determinate]
+    indeterminate_ops = [operation for operation in history if not operation.is_determinate]
     return any(
         _is_valid_order(order)
-        for count in range(len(uncertain) + 1)
-        for subset in itertools.combinations(uncertain, count)
-        for order in itertools.permutations([*determinate, *subset])
+        for count in range(len(indeterminate_ops) + 1)
+        for subset in itertools.combinations(indeterminate_ops, count)
+        for order in itertools.permutations([*determinate_ops, *subset])
     )
 
 
 def _is_valid_order(order):
     for index, operation in enumerate(order):
-        if any(later.returned_at < operation.invoked_at for later in order[index + 1 :]):
+        if any(later_operation.returned_at < operation.invoked_at for later_operation in order[index + 1 :]):
             return False
     value = None
     for _, _, kind, argument, result, is_determinate in order:

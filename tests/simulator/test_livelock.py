@@ -23,8 +23,8 @@ pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy
 ROOT = Path(__file__).parent.parent.parent
 
 
-def reschedule_forever(schedule, delay):
-    schedule.after(delay, reschedule_forever, schedule, delay)
+def reschedule_forever(scheduler, delay):
+    scheduler.after(delay, reschedule_forever, scheduler, delay)
 
 
 class LivelockedSimulation(Simulation):
@@ -62,12 +62,12 @@ def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, 
 
 
 def child_pids(pid):
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return [int(pid_text) for pid_text in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def eventually(is_met):
+def eventually(is_condition_met):
     deadline = time.monotonic() + 300.0
-    while not is_met():
+    while not is_condition_met():
         assert time.monotonic() < deadline
         os.sched_yield()
 

@@ -12,7 +12,7 @@ from danube_raft.wire.entry import Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
 
-UNLIMITED = 1 << 30
+NO_READ_LIMIT = 1 << 30
 
 
 def entries(first, last, term=1):
@@ -31,13 +31,13 @@ def log():
 
 def entries_after_crash(log, surviving=0):
     log.database.crash(surviving)
-    recovered = log.open()
-    return log.read(recovered.purged.index + 1, UNLIMITED, UNLIMITED)
+    recovered_log_state = log.open()
+    return log.read(recovered_log_state.purged.index + 1, NO_READ_LIMIT, NO_READ_LIMIT)
 
 
 def test_crash_before_fsync_loses_the_write(log):
     log.write([Write(2, 0, entries(6, 7), None)])
-    assert log.read(6, 9, UNLIMITED) == entries(6, 7)
+    assert log.read(6, 9, NO_READ_LIMIT) == entries(6, 7)
     assert entries_after_crash(log) == entries(1, 5)
     assert log.database.unsynced == 0
     log.database.sync()
@@ -66,17 +66,17 @@ def test_closing_the_log_keeps_unsynced_writes(log):
 def test_crash_reverts_an_unsynced_purge(log):
     log.database.syncs_take_time = False
     log.purge(3, LogBase())
-    assert log.read(3, 3, UNLIMITED) == ()
+    assert log.read(3, 3, NO_READ_LIMIT) == ()
     assert entries_after_crash(log) == entries(1, 5)
 
 
 def test_write_to_an_older_log_copy_leaves_the_original_unchanged(log):
     log.write([Write(2, 0, entries(6, 7), None)])
     log.database.sync()
-    older_log = MemoryLog(log.database.copy_at(log.database.durable_batch_count - 1))
+    older_log = MemoryLog(log.database.copy_at_batch_count(log.database.durable_batch_count - 1))
     assert older_log.open().last.index == 5
     older_log.write([Write(3, 0, entries(6, 6, 1), None)])
-    assert log.read(6, 9, UNLIMITED) == entries(6, 7)
+    assert log.read(6, 9, NO_READ_LIMIT) == entries(6, 7)
 
 
 @pytest.mark.parametrize(("when", "last_index"), [(BEFORE, 5), (AFTER, 6)])
@@ -85,5 +85,5 @@ def test_failed_write_may_persist_and_makes_the_log_unusable(log, when, last_ind
     with pytest.raises(DiskFailed):
         log.write([Write(2, 0, entries(6, 6), None)])
     with pytest.raises(DiskFailed, match="after an earlier failure"):
-        log.read(1, 1, UNLIMITED)
+        log.read(1, 1, NO_READ_LIMIT)
     assert entries_after_crash(log, surviving=1) == entries(1, last_index)

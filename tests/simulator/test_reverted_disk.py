@@ -12,17 +12,17 @@ pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy
 SEEDS = range(10)
 
 
-def simulate_all():
-    effects = Counter()
+def simulate_all_seeds():
+    coverage_counts = Counter()
     for seed in SEEDS:
         simulation = RevertedDiskSimulation(seed)
         simulation.run()
-        effects += simulation.effects
-    return effects
+        coverage_counts += simulation.effects
+    return coverage_counts
 
 
-def test_reverted_disk_never_mixes_two_histories():
-    effects = simulate_all()
+def test_disk_rollback_never_merges_diverged_raft_logs():
+    effects = simulate_all_seeds()
     assert [name for name in EFFECTS if not effects[name]] == []
 
 
@@ -32,7 +32,7 @@ def test_reverted_node_keeps_committed_writes_under_its_new_node_id(seed):
     RevertedDiskSimulation(seed).run()
 
 
-def test_simulation_fails_if_logs_are_compared_by_terms_only(monkeypatch):
+def test_simulation_detects_divergence_if_log_conflict_check_is_disabled(monkeypatch):
     monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
     with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):
-        simulate_all()
+        simulate_all_seeds()

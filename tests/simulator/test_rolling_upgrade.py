@@ -19,7 +19,7 @@ def upgrade_settings(options):
     return settings._replace(rolling_upgrade=True, old_feature_level=1, config=replace(settings.config, digest_ms=200))
 
 
-def test_old_node_exits_if_the_feature_level_rises_early(monkeypatch):
+def test_old_version_node_exits_if_feature_level_rises_before_its_upgrade(monkeypatch):
     """If old nodes tolerated a premature rise, the simulations could not detect that bug."""
     monkeypatch.setattr(Digests, "supported_level", lambda *_: 2)
     monkeypatch.setattr("tests.simulator.simulation.choose_settings", upgrade_settings)

@@ -14,27 +14,29 @@ pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy
 PASSING_REPORT = Report(1, 3, 1.0, 1, 1, 1, 1, {}, "")
 
 
-def make_failure(numbers, signature="Violation in x.take"):
-    injected = tuple(InjectedFault(Fault(number, number * SECOND, "crash"), "node 1") for number in numbers)
-    return Failure(Options(1, faults=numbers), AssertionError("planted"), signature, injected, "")
+def make_failure(fault_numbers, signature="Violation in x.take"):
+    injected_faults = tuple(
+        InjectedFault(Fault(number, number * SECOND, "crash"), "node 1") for number in fault_numbers
+    )
+    return Failure(Options(1, faults=fault_numbers), AssertionError("planted"), signature, injected_faults, "")
 
 
-def runner_failing_with(*required):
+def runner_failing_with(*required_fault_numbers):
     """Return a fake runner that fails whenever all required faults are selected, and the list of its calls."""
-    runs = []
+    attempted_fault_lists = []
 
     def run(options):
-        runs.append(options.faults)
-        return make_failure(options.faults) if set(required) <= set(options.faults) else PASSING_REPORT
+        attempted_fault_lists.append(options.faults)
+        return make_failure(options.faults) if set(required_fault_numbers) <= set(options.faults) else PASSING_REPORT
 
-    return run, runs
+    return run, attempted_fault_lists
 
 
 @pytest.mark.parametrize("required", [(), (0,), (13,), (3, 4), (0, 7, 13), tuple(range(14))])
 def test_shrinking_keeps_only_the_required_faults(required):
     run, runs = runner_failing_with(*required)
-    shrunk = shrink(make_failure(tuple(range(14))), run)
-    assert tuple(injected.fault.number for injected in shrunk.faults) == required
+    shrunk_failure = shrink(make_failure(tuple(range(14))), run)
+    assert tuple(injected.fault.number for injected in shrunk_failure.faults) == required
     assert len(runs) < 100
 
 

@@ -16,12 +16,12 @@ import pytest
 
 from danube_raft.config import Config
 from tests.simulator.run import (
-    FAULT_EFFECTS,
-    REQUIRED_EFFECTS,
+    FAULT_COVERAGE_COUNTERS,
+    REQUIRED_COVERAGE_COUNTERS,
     InsufficientCoverage,
     Report,
     check_coverage,
-    min_nodes_for,
+    min_nodes_to_cover,
     replay_command,
     simulate,
 )
@@ -48,13 +48,13 @@ def run_command(*arguments, **environment):
     )
 
 
-def test_first_16_seeds_pass_and_cover_most_fault_effects():
+def test_first_16_seeds_pass_and_exercise_most_fault_types():
     """A few effects may be missing from 16 seeds by chance. From 100 seeds on, the command requires all of them."""
     result = run_command("--seed", "1", "--seeds", "16")
     assert result.returncode == 0, result.stdout + result.stderr
     assert "16 of 16 seeds" in result.stdout
     effect_counts = result.stdout.partition("effects: ")[2].strip().split(", ")
-    missing = set(FAULT_EFFECTS) - {text.rpartition(" ")[0] for text in effect_counts}
+    missing = set(FAULT_COVERAGE_COUNTERS) - {text.rpartition(" ")[0] for text in effect_counts}
     assert len(missing) <= 3, missing
 
 
@@ -88,7 +88,7 @@ def test_trace_is_independent_of_the_hash_seed():
     assert any(int(line.split()[2]) for line in outputs[0].splitlines())
 
 
-def test_auth_model_ignores_a_late_duplicate_of_a_user_update():
+def test_auth_checker_ignores_delayed_duplicate_of_user_update():
     """A partition delays a duplicate of `user_set` until its session has discarded the result."""
     Simulation(Options(9717, faults=(6, 19))).run()
 
@@ -137,15 +137,15 @@ def test_failure_includes_the_replay_command(monkeypatch):
 
 def test_replay_command_reproduces_the_trace():
     options = Options(5, 3, 3.0)
-    words = replay_command(options).split()
-    assert words[0] == "scripts/simulate"
-    assert simulate(options).trace_digest in run_command(*words[1:]).stdout
+    command_args = replay_command(options).split()
+    assert command_args[0] == "scripts/simulate"
+    assert simulate(options).trace_digest in run_command(*command_args[1:]).stdout
 
 
 @pytest.mark.parametrize("nodes", range(1, NODES_MAX + 1))
-def test_coverage_check_requires_fault_effects_possible_at_cluster_size(nodes):
+def test_coverage_check_requires_only_faults_possible_at_cluster_size(nodes):
     """Network faults need two nodes, so `--nodes 1` must not require them."""
-    effects = Counter({name: 1 for name in REQUIRED_EFFECTS if min_nodes_for(name) <= nodes})
+    effects = Counter({name: 1 for name in REQUIRED_COVERAGE_COUNTERS if min_nodes_to_cover(name) <= nodes})
     report = Report(1, nodes, 10.0, 100, 90, 2, 4, effects, "")
     check_coverage([report])
     with pytest.raises(InsufficientCoverage, match="not covered by any seed: boots"):
@@ -162,8 +162,8 @@ def test_keep_going_option_lists_all_failed_seeds():
 def test_minutes_option_limits_the_run_time():
     result = run_command("--seed", "1", "--minutes", "0.02", "--seconds", "4")
     assert result.returncode == 0, result.stdout + result.stderr
-    seeds = int(re.search(r"(\d+) seeds from 1", result.stdout)[1])
-    assert 1 <= seeds < 1_000
+    seed_count = int(re.search(r"(\d+) seeds from 1", result.stdout)[1])
+    assert 1 <= seed_count < 1_000
 
 
 @pytest.mark.parametrize("arguments", [("--nodes", "9"), ("--faults", "1", "--seeds", "2")])

@@ -14,19 +14,22 @@ RECENT_EVENT_COUNT = 60
 
 
 class Trace:
-    """Records events, each with a time, a kind and details. `echo` receives each event as a line when it occurs."""
+    """Records events, each with a time, a kind and details.
 
-    def __init__(self, echo=None):
+    `print_trace_line` receives each event as a line when it occurs.
+    """
+
+    def __init__(self, print_trace_line=None):
         self._digest = blake2b(digest_size=16)
         self._recent_events = deque(maxlen=RECENT_EVENT_COUNT)
-        self._echo = echo
+        self._print_trace_line = print_trace_line
 
-    def add(self, time, *details, payload=None):
+    def add(self, time_us, *details, payload=None):
         """Record an event. `details` has strings, integers and tuples, and is hashed. `payload` is only printed."""
-        self._digest.update(repr((time, details)).encode())
-        self._recent_events.append((time, details, payload))
-        if self._echo is not None:
-            self._echo(describe_event(time, details, payload))
+        self._digest.update(repr((time_us, details)).encode())
+        self._recent_events.append((time_us, details, payload))
+        if self._print_trace_line is not None:
+            self._print_trace_line(describe_event(time_us, details, payload))
 
     def format_recent(self):
         return "\n".join(describe_event(*event) for event in self._recent_events)

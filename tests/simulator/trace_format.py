@@ -10,11 +10,14 @@ MAX_BYTES_SHOWN = 24
 MAX_ITEMS_SHOWN = 14
 
 
-def describe_event(time, event, payload):
-    """Format one line. `time` is in virtual microseconds, `event` is the traced event, and `payload` is its payload."""
+def describe_event(time_us, event, payload):
+    """Format one line.
+
+    `time_us` is in virtual microseconds, `event` is the traced event, and `payload` is its payload.
+    """
     kind, *details = event
     formatter = _FORMATTERS.get(kind)
-    return f"{time / 1_000_000:12.6f} " + (formatter(details, payload) if formatter else " ".join(map(str, event)))
+    return f"{time_us / 1_000_000:12.6f} " + (formatter(details, payload) if formatter else " ".join(map(str, event)))
 
 
 def describe(value):
@@ -55,7 +58,7 @@ def _format_kill(details, _payload):
     return f"node {details[0]}: its {details[1]} is killed"
 
 
-def _format_completion(_details, payload):
+def _format_completed_operation(_details, payload):
     return f"completed: {payload}"
 
 
@@ -80,7 +83,7 @@ _FORMATTERS = {
     "local": _format_local_message,
     "role": _format_role,
     "kill": _format_kill,
-    "client": _format_completion,
+    "client": _format_completed_operation,
     "request": _format_request,
     "response": _format_response,
     "boot": _template_formatter("node {0} starts, boot {1}"),

@@ -22,8 +22,8 @@ KEEPALIVE_MAX_FAILED_PROBES = 2
 class VirtualTimeModule:
     """Replaces the `time` module in `client/core/link.py`."""
 
-    def __init__(self, schedule):
-        self._schedule = schedule
+    def __init__(self, scheduler):
+        self._schedule = scheduler
 
     def clock_gettime(self, _clock):
         return self._schedule.now / SECOND
@@ -55,8 +55,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def move_to_schedule(self, schedule):
         """Move the loop and its pending callbacks to another schedule."""
         self.schedule = schedule
-        for handle, time in self._pending_handles.items():
-            schedule.at(time, self._run, handle)
+        for handle, due_time_us in self._pending_handles.items():
+            schedule.at(due_time_us, self._run, handle)
 
     async def sleep_virtual_time(self, seconds):
         """Wait for this many virtual seconds."""
@@ -153,18 +153,18 @@ class SimulatedLink(link.Link):
         self._descriptor = loop.new_descriptor()
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
         self._connection = connections.open(client_host, endpoint, self._wake_reader)
-        self._failed_probes = 0
+        self._failed_keepalive_count = 0
         """The number of consecutive unanswered probes."""
-        self._open = True
+        self._is_open = True
         self._schedule = connections.schedule
         self._send_keepalive_probe()
 
     def _send_keepalive_probe(self):
         """Simulate TCP keep-alive, which closes a connection that stays partitioned."""
-        self._failed_probes = self._failed_probes + 1 if self._connection.is_cut else 0
-        if self._failed_probes > KEEPALIVE_MAX_FAILED_PROBES:
+        self._failed_keepalive_count = self._failed_keepalive_count + 1 if self._connection.is_cut else 0
+        if self._failed_keepalive_count > KEEPALIVE_MAX_FAILED_PROBES:
             self._wake_reader()
-        elif self._open:
+        elif self._is_open:
             self._schedule.after(
                 link.DEAD_PEER_TIMEOUT_MS // KEEPALIVE_MAX_FAILED_PROBES * MS, self._send_keepalive_probe
             )
@@ -175,7 +175,7 @@ class SimulatedLink(link.Link):
 
     @property
     def is_lost(self):
-        return self._connection.lost or self._failed_probes > KEEPALIVE_MAX_FAILED_PROBES
+        return self._connection.lost or self._failed_keepalive_count > KEEPALIVE_MAX_FAILED_PROBES
 
     def prepare_diagnosis(self):
         """Do nothing, because simulated connections never reject an access key."""
@@ -194,5 +194,5 @@ class SimulatedLink(link.Link):
         return self._connection.inbox.popleft() if self._connection.inbox else None
 
     def close(self, _linger_ms=0):
-        self._open = False
+        self._is_open = False
         self._connection.close()

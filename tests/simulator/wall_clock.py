@@ -11,16 +11,16 @@ _SKEW_THRESHOLD_MS = 60_000
 class WallClock:
     """A wall clock that is `offset_ms` ahead of the true time."""
 
-    def __init__(self, schedule, rng):
+    def __init__(self, scheduler, rng):
         self.offset_ms = rng.randrange(-10_000, 10_000)
-        self._schedule = schedule
+        self._schedule = scheduler
 
     def read(self):
-        return self.true_ms() + self.offset_ms
+        return self.unskewed_time_ms() + self.offset_ms
 
-    def true_ms(self):
+    def unskewed_time_ms(self):
         return _EPOCH_MS + self._schedule.now // MS
 
     def is_entry_time_skewed(self, entry):
         """Whether a new entry has its timestamp from a clock that a fault has skewed."""
-        return entry.kind == KIND_BATCH and abs(entry.wall_ms - self.true_ms()) > _SKEW_THRESHOLD_MS
+        return entry.kind == KIND_BATCH and abs(entry.wall_ms - self.unskewed_time_ms()) > _SKEW_THRESHOLD_MS

@@ -57,15 +57,15 @@ class WatcherProfile(NamedTuple):
 _WATCH_PREFIX_SETS = (("/k/0",), ("/k/",), ("/k/",), ("",), ("",), ("/ttl/", "/counters/"), ("/k/0", "/ttl/", "/k/"))
 
 
-def choose_profile(rng):
+def choose_watcher_profile(rng):
     prefixes = rng.choice(_WATCH_PREFIX_SETS)
-    puts, deletes = rng.choice((*3 * ((True, True),), (True, False), (False, True)))
+    include_puts, include_deletes = rng.choice((*3 * ((True, True),), (True, False), (False, True)))
     options = WatchOptions(
         prefixes,
         prev=rng.random() < 0.4,
         keys_only=rng.random() < 0.2,
-        puts=puts,
-        deletes=deletes,
+        puts=include_puts,
+        deletes=include_deletes,
         credit_bytes=rng.choice((400, 4_000, WATCH_CREDIT_BYTES)),
     )
     start_modes = (
@@ -154,27 +154,27 @@ class Watcher:
         cluster_id = 0 if session.token is None else session.token[0]
         self._stream = WatchProtocol(session, RAW, self._profile.options, revision, cluster_id, self._now_ms())
         self._env.trace.add(self._env.schedule.now, "watch", self.client.number, revision)
-        self._advance_watch()
+        self._process_watch_until_blocked()
 
     # ---------------------------------------------------------------- one watch
 
     def _now_ms(self):
         return self._env.schedule.now / MS
 
-    def _wake(self):
+    def _on_connection_event(self):
         if not self._paused:
-            self._advance_watch()
+            self._process_watch_until_blocked()
 
     def _on_timer(self, timer_generation):
         if timer_generation == self._timer_generation and not self._paused:
-            self._advance_watch()
+            self._process_watch_until_blocked()
 
-    def _schedule_wakeup(self, until_ms):
+    def _schedule_wakeup(self, wake_at_ms):
         schedule = self._env.schedule
         self._timer_generation += 1
-        schedule.at(max(round(until_ms * MS) + 1, schedule.now), self._on_timer, self._timer_generation)
+        schedule.at(max(round(wake_at_ms * MS) + 1, schedule.now), self._on_timer, self._timer_generation)
 
-    def _advance_watch(self):
+    def _process_watch_until_blocked(self):
         while (stream := self._stream) is not None and not self._paused:
             if stream.ready_revisions:
                 self._deliver_revision(stream)
@@ -186,14 +186,16 @@ class Watcher:
                     return
 
     def _deliver_revision(self, stream):
-        change = stream.pop_revision()
-        self._send_due_requests(stream)
-        watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in change.raw_events])
-        self._env.report_fact(WatchEventsDelivered(watch, change.revision, events))
-        self._env.trace.add(self._env.schedule.now, "events", self.client.number, change.revision, len(events))
-        watch.changes.append((change.revision, events))
-        watch.revision = change.revision
-        self.client.application.observe_revision(change.revision)
+        revision_changes = stream.pop_revision()
+        self._send_flow_control_requests(stream)
+        watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in revision_changes.raw_events])
+        self._env.report_fact(WatchEventsDelivered(watch, revision_changes.revision, events))
+        self._env.trace.add(
+            self._env.schedule.now, "events", self.client.number, revision_changes.revision, len(events)
+        )
+        watch.changes.append((revision_changes.revision, events))
+        watch.revision = revision_changes.revision
+        self.client.application.observe_revision(revision_changes.revision)
         self.counts["watch_events"] += len(events)
         if not self._have_faults_ended:
             self._maybe_pause_or_reopen()
@@ -214,7 +216,7 @@ class Watcher:
     def _resume(self, timer_generation):
         if self._paused and timer_generation == self._timer_generation:
             self._paused = False
-            self._advance_watch()
+            self._process_watch_until_blocked()
 
     def _close(self):
         connection, stream = self._connection, self._stream
@@ -264,7 +266,7 @@ class Watcher:
                 return False
             endpoint = self._endpoints[self._endpoint_index]
             self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints)
-            self._connection = self._env.connections.open(self._client_host, endpoint, self._wake)
+            self._connection = self._env.connections.open(self._client_host, endpoint, self._on_connection_event)
             self._connect_deadline_ms = now + CONNECT_TIMEOUT_MS
         elif connection.connected:
             self._connect_deadline_ms = 0
@@ -295,7 +297,7 @@ class Watcher:
         is_lost = connection.lost
         self._drain_inbox(stream, connection)
         now = self._now_ms()
-        if stream.connected and (is_lost or stream.has_timed_out(now) or not self._send_due_requests(stream)):
+        if stream.connected and (is_lost or stream.has_timed_out(now) or not self._send_flow_control_requests(stream)):
             self.counts["watches_timed_out"] += not is_lost and stream.has_timed_out(now)
             stream.on_disconnect(now)
         if stream.ready_revisions or stream.error is not None or not stream.connected:
@@ -310,16 +312,16 @@ class Watcher:
             if not connection.inbox:
                 return
             body = connection.inbox.popleft()
-            size = len(body)
+            message_bytes = len(body)
             try:
                 for reply in wire.unpack_replies(body):
-                    if reply[wire.R_REQUEST_ID] == self._watch_id and reply[wire.R_STATUS] == wire.STATUS_OK:
-                        self._env.report_fact(WatchFrameReceived(self.watches[-1], reply[wire.R_RESULT :]))
-                    size = stream.receive(reply, size, self._now_ms())
+                    if reply[wire.REPLY_REQUEST_ID] == self._watch_id and reply[wire.REPLY_STATUS] == wire.STATUS_OK:
+                        self._env.report_fact(WatchFrameReceived(self.watches[-1], reply[wire.REPLY_RESULT :]))
+                    message_bytes = stream.receive(reply, message_bytes, self._now_ms())
             except codec.Malformed:
                 stream.on_disconnect(self._now_ms())
 
-    def _send_due_requests(self, stream):
+    def _send_flow_control_requests(self, stream):
         connection = self._connection
         if connection is None or not stream.connected:
             return True

@@ -57,7 +57,7 @@ def run_worker(campaign, parent_pid):
 
 def run_campaign(campaign):
     """Run all seeds in worker processes, and print the totals. Returns the exit code."""
-    totals = _Totals(campaign)
+    totals = _SimulationTotals(campaign)
     signal.signal(signal.SIGTERM, _exit_on_signal)
     workers = [_start_worker(campaign, worker_index) for worker_index in range(min(WORKER_COUNT, campaign.seed_count))]
     try:
@@ -70,8 +70,8 @@ def run_campaign(campaign):
             worker.kill()
             worker.wait()
     print_line(str(totals))
-    effects = ", ".join(f"{name} {count}" for name, count in sorted(totals.effects.items()))
-    print_line(f"effects: {effects}")
+    coverage_text = ", ".join(f"{name} {count}" for name, count in sorted(totals.effects.items()))
+    print_line(f"effects: {coverage_text}")
     if totals.failed_seeds or any(worker.returncode for worker in workers):
         print_line(
             f"FAILED: seeds {totals.failed_seeds}"
@@ -92,7 +92,7 @@ def _exit_on_signal(_signal_number, _frame):
     raise SystemExit(128 + signal.SIGTERM)
 
 
-class _Totals:
+class _SimulationTotals:
     def __init__(self, campaign):
         self.reports = []
         self.failed_seeds = []
@@ -106,12 +106,12 @@ class _Totals:
     def __str__(self):
         campaign, reports = self.campaign, self.reports
         elapsed_s = max(time.monotonic() - self._started_at, 1e-9)
-        virtual_s = sum(report.virtual_s for report in reports)
+        simulated_time_s = sum(report.virtual_s for report in reports)
         total_text = f" of {campaign.seed_count}" if not campaign.time_limit_s else ""
         return (
             f"{len(reports)}{total_text} seeds from {campaign.first_seed} in {elapsed_s / 60:.1f} min, "
-            f"{len(reports) / elapsed_s:.1f} seeds/s, {virtual_s / 3600:.2f} virtual hours "
-            f"({virtual_s / elapsed_s:.0f} times "
+            f"{len(reports) / elapsed_s:.1f} seeds/s, {simulated_time_s / 3600:.2f} virtual hours "
+            f"({simulated_time_s / elapsed_s:.0f} times "
             f"real time), {sum(report.succeeded_operations for report in reports)} of "
             f"{sum(report.operations for report in reports)} operations succeeded, "
             f"{sum(report.elections for report in reports)} elections, "

@@ -26,17 +26,17 @@ _OPERATION_WEIGHTS = (
 class Workload:
     """Keeps all clients busy until `stop` is called. `operations_per_s` is the total rate of all clients."""
 
-    def __init__(self, schedule, rng, key_count, operations_per_s, padding_bytes):
+    def __init__(self, scheduler, rng, key_count, operations_per_s, padding_bytes):
         self.keys = tuple(f"/k/{number}" for number in range(key_count))
-        self._schedule = schedule
+        self._schedule = scheduler
         self._rng = rng
         self._operations_per_s = operations_per_s
         self._padding_bytes = padding_bytes
         self._clients = {}
         self._sessionless_client = None
         self._last_read_records = {}
-        self._ttl_keys = {}
-        self._cleared_ttl_keys = {}
+        self._ttl_put_args_by_client = {}
+        self._cleared_ttl_args_by_client = {}
         """By client: the (key, value, TTL) with which its key was written before the TTL was cleared."""
         self._timer_generations = {}
         self._clients_with_pending_read_back = set()
@@ -46,12 +46,12 @@ class Workload:
 
     def add_client(self, client):
         self._clients[client.number] = client
-        self._schedule_action(client, self._draw_pause_us(), self._send_next_request)
+        self._schedule_action(client, self._random_request_delay_us(), self._send_next_request)
 
     def add_sessionless_client(self, client):
         """Add a client that only puts keys, without a session."""
         self._sessionless_client = client
-        self._schedule.after(self._draw_pause_us(), self._send_sessionless_put)
+        self._schedule.after(self._random_request_delay_us(), self._send_sessionless_put)
 
     def stop(self):
         self._running = False
@@ -63,7 +63,7 @@ class Workload:
 
     def on_complete(self, operation):
         if self._sessionless_client is not None and operation.client == self._sessionless_client.number:
-            self._schedule.after(self._draw_pause_us(), self._send_sessionless_put)
+            self._schedule.after(self._random_request_delay_us(), self._send_sessionless_put)
         if operation.client not in self._clients:
             return
         client = self._clients[operation.client]
@@ -74,9 +74,9 @@ class Workload:
             self._clients_with_pending_read_back.remove(client.number)
             self._schedule_action(client, self._rng.randrange(100, 5 * MS), self._read_back_ttl_key)
         elif operation.kind == "range" and operation.outcome == OK and operation.result[1] is not None:
-            self._schedule_action(client, self._draw_pause_us() // 4, self._list_next_page)
+            self._schedule_action(client, self._random_request_delay_us() // 4, self._list_next_page)
         else:
-            self._schedule_action(client, self._draw_pause_us(), self._send_next_request)
+            self._schedule_action(client, self._random_request_delay_us(), self._send_next_request)
 
     def _schedule_action(self, client, delay_us, action):
         timer_generation = self._timer_generations[client.number] = self._timer_generations.get(client.number, 0) + 1
@@ -87,7 +87,7 @@ class Workload:
         if self._running and not client.is_busy and self._timer_generations[client.number] == timer_generation:
             action(client)
 
-    def _draw_pause_us(self):
+    def _random_request_delay_us(self):
         return round(self._rng.expovariate(self._operations_per_s / max(1, len(self._clients))) * SECOND)
 
     def _record_result(self, client, operation):
@@ -100,15 +100,15 @@ class Workload:
         elif operation.kind == "compare_and_swap" and operation.key.startswith("/ttl/"):
             if not operation.result[0]:
                 # The key has already expired, so the client switches to a new key.
-                self._cleared_ttl_keys.pop(operation.client, None)
+                self._cleared_ttl_args_by_client.pop(operation.client, None)
         elif operation.kind == "get" and operation.requested_revision is None:
             record = operation.result[0]
             if operation.key.startswith("/k/"):
                 self._last_read_records[operation.client, operation.key] = record
             elif record is None:
                 # The key is absent, so the client switches to a new key.
-                self._ttl_keys.pop(operation.client, None)
-                self._cleared_ttl_keys.pop(operation.client, None)
+                self._ttl_put_args_by_client.pop(operation.client, None)
+                self._cleared_ttl_args_by_client.pop(operation.client, None)
 
     # ---------------------------------------------------------------- the next operation
 
@@ -130,9 +130,9 @@ class Workload:
         elif operation_name == "list":
             self._list_first_page(client, timeout_ms)
         elif operation_name == "swap":
-            self._swap(client, key, timeout_ms)
+            self._send_compare_and_swap(client, key, timeout_ms)
         elif operation_name == "ttl":
-            self._use_ttl_key(client, timeout_ms)
+            self._send_ttl_key_request(client, timeout_ms)
         elif operation_name == "past":
             self._read_past_revision(client, key, timeout_ms)
         else:
@@ -152,13 +152,19 @@ class Workload:
                 self._rng.choice(self.keys), self.unique_value(self._sessionless_client), timeout_ms
             )
 
-    def _swap(self, client, key, timeout_ms):
+    def _send_compare_and_swap(self, client, key, timeout_ms):
         """Swap against the last record read, by value or by revision. The history always records the expected value."""
         record = self._last_read_records.get((client.number, key))
         new_value = self.unique_value(client)
-        known_value = None if record is None else record[1]
-        expected = record[3] if record is not None and self._rng.random() < 0.4 else known_value
-        client.invoke("compare_and_swap", (key, expected, new_value), None, timeout_ms, (key, known_value, new_value))
+        last_read_value = None if record is None else record[1]
+        expected_value_or_revision = record[3] if record is not None and self._rng.random() < 0.4 else last_read_value
+        client.invoke(
+            "compare_and_swap",
+            (key, expected_value_or_revision, new_value),
+            None,
+            timeout_ms,
+            (key, last_read_value, new_value),
+        )
 
     def _read_past_revision(self, client, key, timeout_ms):
         """Read a key or a listing at a recent revision that the client has already seen."""
@@ -169,34 +175,36 @@ class Workload:
             client.invoke("range", ("/k/", None, None, revision, False, False, False), None, timeout_ms)
 
     def _list_first_page(self, client, timeout_ms):
-        choice = self._rng.choice
-        prefix = choice(("/k/", "/k/", "/ttl/", "/counters/", ""))
-        consistency = choice((None, LINEARIZABLE, LINEARIZABLE, STALE))
-        client.list_prefix(prefix, choice((None, 1, 2)), consistency, timeout_ms, reverse=choice((False, True)))
+        random_choice = self._rng.choice
+        prefix = random_choice(("/k/", "/k/", "/ttl/", "/counters/", ""))
+        consistency = random_choice((None, LINEARIZABLE, LINEARIZABLE, STALE))
+        client.list_prefix(
+            prefix, random_choice((None, 1, 2)), consistency, timeout_ms, reverse=random_choice((False, True))
+        )
 
     def _list_next_page(self, client):
         client.list_next_page(5_000)
 
     def _renew_ttl(self, client, ttl_args):
-        if self._running and not client.is_busy and self._ttl_keys.get(client.number) == ttl_args:
+        if self._running and not client.is_busy and self._ttl_put_args_by_client.get(client.number) == ttl_args:
             self._clients_with_pending_read_back.add(client.number)
             client.invoke("put_with_ttl", ttl_args, None, 1_000)
 
     def _read_back_ttl_key(self, client):
-        if client.number in self._ttl_keys:
-            client.invoke("get", (self._ttl_keys[client.number][0],), LINEARIZABLE, 1_000)
+        if client.number in self._ttl_put_args_by_client:
+            client.invoke("get", (self._ttl_put_args_by_client[client.number][0],), LINEARIZABLE, 1_000)
         else:
             self._send_next_request(client)
 
-    def _use_ttl_key(self, client, timeout_ms):
-        ttl_args = self._ttl_keys.get(client.number)
-        if client.number in self._cleared_ttl_keys:
-            self._use_key_with_cleared_ttl(client, timeout_ms)
+    def _send_ttl_key_request(self, client, timeout_ms):
+        ttl_args = self._ttl_put_args_by_client.get(client.number)
+        if client.number in self._cleared_ttl_args_by_client:
+            self._send_cleared_ttl_key_request(client, timeout_ms)
             return
         if ttl_args is None:
             value = self.unique_value(client)
             ttl_args = (f"/ttl/{client.number}/{self._write_count}", value, self._rng.randrange(200, TTL_MAX_MS))
-            self._ttl_keys[client.number] = ttl_args
+            self._ttl_put_args_by_client[client.number] = ttl_args
             if self._rng.random() < 0.25:
                 swap_args = (ttl_args[0], None, value, ttl_args[2])
                 client.invoke("compare_and_swap", swap_args, None, timeout_ms)
@@ -212,27 +220,27 @@ class Workload:
 
     def _clear_ttl_or_delete(self, client, ttl_args, timeout_ms):
         """Clear the key's TTL, or delete the key while its TTL is active."""
-        key, value, _ = self._ttl_keys.pop(client.number)
+        key, value, _ = self._ttl_put_args_by_client.pop(client.number)
         random_fraction = self._rng.random()
         if random_fraction < 0.2:
             client.invoke("delete", (key,), None, timeout_ms)
             return
-        self._cleared_ttl_keys[client.number] = ttl_args
+        self._cleared_ttl_args_by_client[client.number] = ttl_args
         if random_fraction < 0.6:
             client.invoke("put", (key, self.unique_value(client)), None, timeout_ms)
         else:
             client.invoke("compare_and_swap", (key, value, self.unique_value(client)), None, timeout_ms)
 
-    def _use_key_with_cleared_ttl(self, client, timeout_ms):
+    def _send_cleared_ttl_key_request(self, client, timeout_ms):
         """Read the key whose TTL was cleared, grant it a TTL again, or delete it."""
-        key, _, ttl_ms = self._cleared_ttl_keys[client.number]
+        key, _, ttl_ms = self._cleared_ttl_args_by_client[client.number]
         random_fraction = self._rng.random()
         if random_fraction < 0.6:
             client.invoke("get", (key,), None if random_fraction < 0.3 else LINEARIZABLE, timeout_ms)
             return
-        del self._cleared_ttl_keys[client.number]
+        del self._cleared_ttl_args_by_client[client.number]
         if random_fraction < 0.8:
             client.invoke("delete", (key,), None, timeout_ms)
         else:
-            ttl_args = self._ttl_keys[client.number] = (key, self.unique_value(client), ttl_ms)
+            ttl_args = self._ttl_put_args_by_client[client.number] = (key, self.unique_value(client), ttl_ms)
             client.invoke("put_with_ttl", ttl_args, None, timeout_ms)

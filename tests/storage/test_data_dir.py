@@ -100,7 +100,7 @@ def test_system_or_home_directory_keeps_its_mode(path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["run", "log", "snapshots", "ballast"])
-def test_foreign_directory_with_node_file_names_is_rejected(path, name):
+def test_unrelated_directory_with_clashing_file_names_is_rejected(path, name):
     """`/` and `/var` are such directories: a node deletes what it finds in `run`."""
     (path / name).mkdir(parents=True)
     path.chmod(0o755)
@@ -137,7 +137,7 @@ def test_expect_data_setting_accepts_directory_with_identity(data_dir, path):
 
 
 @pytest.mark.parametrize(("random_value", "node_id"), [(0, 1), (NODE_ID_LIMIT - 2, NODE_ID_LIMIT - 1)])
-def test_extreme_random_values_give_valid_node_ids(data_dir, random_value, node_id):
+def test_min_and_max_random_values_generate_valid_node_ids(data_dir, random_value, node_id):
     assert data_dir.load_or_create_identity(lambda _: random_value)[:2] == (node_id, 0)
 
 
@@ -178,7 +178,7 @@ def build_founding(count, cluster_id=99):
 
 
 @pytest.mark.parametrize("count", [1, 3, 7])
-def test_founding_record_is_replaceable_until_node_joins(data_dir, path, count):
+def test_bootstrap_record_can_be_overwritten_until_node_joins_cluster(data_dir, path, count):
     data_dir.load_or_create_identity(secrets.randbelow)
     assert data_dir.read_founding_record() is None
     data_dir.save_founding_record(build_founding(1, 98))
@@ -207,7 +207,7 @@ def test_missing_founding_record_after_join_is_corruption(data_dir, path):
         data_dir.read_founding_record()
 
 
-def test_node_joined_without_founding_record_needs_none(data_dir):
+def test_absent_founding_record_is_not_corruption_if_never_saved(data_dir):
     data_dir.load_or_create_identity(secrets.randbelow)
     data_dir.join_cluster(99)
     assert data_dir.read_founding_record() is None
@@ -284,7 +284,7 @@ FILES = ("identity.json", "boot_epoch.json", "format.json", "founding.json", "no
 
 
 @pytest.mark.parametrize(("name", "other"), list(itertools.permutations(FILES, 2)))
-def test_file_with_content_of_another_file_is_corruption(path, name, other):
+def test_metadata_file_overwritten_by_another_is_reported_as_corrupt(path, name, other):
     """The checksum is valid, because it does not cover the file name."""
     directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
@@ -303,7 +303,7 @@ def test_file_with_content_of_another_file_is_corruption(path, name, other):
     directory.release()
 
 
-def test_log_without_identity_is_rejected(path):
+def test_data_dir_with_log_but_no_identity_file_is_rejected(path):
     (acquire_dir(path)).release()
     (path / "log").mkdir()
     directory = acquire_dir(path)
@@ -459,7 +459,7 @@ def test_lock_file_with_unreadable_content_still_blocks_second_holder(data_dir, 
             DataDir(path).acquire(wait_ms=30)
 
 
-def test_non_inheritable_lock_is_not_held_by_child(data_dir, path):
+def test_child_process_does_not_inherit_data_dir_lock(data_dir, path):
     """Wait for the child's output, because it shares all of its parent's descriptors until exec completes."""
     assert not os.get_inheritable(data_dir.lock_fd)
     code = "import sys; print(1, flush=True); sys.stdin.read()"
@@ -507,7 +507,7 @@ def test_wait_for_lock_held_by_orphaned_children_times_out(orphaned, path):
         DataDir(path).acquire(wait_ms=100)
 
 
-def test_lock_is_acquired_after_orphans_exit(orphaned, path, monkeypatch):
+def test_data_dir_lock_is_acquired_after_orphaned_processes_exit(orphaned, path, monkeypatch):
     """The orphan exits during the first polling delay, which this test extends until the orphan is gone."""
     delays = []
 

@@ -40,13 +40,13 @@ def test_ballast_is_skipped_when_space_is_short(tmp_path, monkeypatch):
     assert (tmp_path / "ballast").exists()
 
 
-def test_zero_size_deletes_existing_ballast(tmp_path):
+def test_ballast_size_of_zero_deletes_existing_ballast_file(tmp_path):
     Ballast(tmp_path, MIB).allocate(0)
     Ballast(tmp_path, 0).allocate(0)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_ballast_release_deletes_set_aside_files(tmp_path):
+def test_releasing_ballast_also_deletes_quarantined_files(tmp_path):
     (tmp_path / "log").write_text("damaged")
     set_aside(tmp_path, ["log"])
     assert (tmp_path / "set-aside" / "log").read_text() == "damaged"

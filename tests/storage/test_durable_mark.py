@@ -72,7 +72,7 @@ def test_every_corrupt_byte_of_mark_slot_is_detected():
     assert decode(b"\0" * (SLOT_BYTES - 4) + crc32(bytes(SLOT_BYTES - 4)).to_bytes(4, "big")) is None
 
 
-def test_newer_slot_format_raises_newer_format():
+def test_durable_mark_slot_with_newer_format_version_is_rejected():
     body = b"\x02" + encode(5, MARK)[1:-4]
     with pytest.raises(NewerFormat):
         decode(body + crc32(body).to_bytes(4, "big"))
@@ -92,7 +92,7 @@ def test_durable_mark_slots_round_trip(store):
     assert store.read_slots() == (third, first)
 
 
-def test_intact_slot_with_higher_seq_wins():
+def test_durable_mark_is_read_from_intact_slot_with_highest_sequence():
     first, second = slots(7, 6)
     assert newest_slot((first, second)) == (7, 0, DurableMark(LogPosition(7, 1, bytes(16))))
     assert newest_slot((second, first)) == (7, 1, DurableMark(LogPosition(7, 1, bytes(16))))

@@ -12,7 +12,7 @@ from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.storage.entry_format import (
     CHAIN_BYTES,
     MIN_ENCODED_BYTES,
-    ZERO_CHAIN,
+    ZERO_CHAIN_HASH,
     chain_hash,
     decode,
     encode,
@@ -79,7 +79,7 @@ def test_entry_decoder_rejects_garbage(garbage, index):
 
 
 def test_truncated_entry_is_rejected():
-    data = encode(ENTRY, ZERO_CHAIN)
+    data = encode(ENTRY, ZERO_CHAIN_HASH)
     for size in range(len(data)):
         with pytest.raises(Corrupt):
             decode(7, data[:size])
@@ -87,27 +87,29 @@ def test_truncated_entry_is_rejected():
 
 def test_entry_under_wrong_index_is_rejected():
     with pytest.raises(Corrupt, match="log entry 8 "):
-        decode(8, encode(ENTRY, ZERO_CHAIN))
+        decode(8, encode(ENTRY, ZERO_CHAIN_HASH))
 
 
-def test_newer_entry_format_raises_newer_format():
-    data = b"\x02" + encode(ENTRY, ZERO_CHAIN)[1:]
+def test_log_entry_with_newer_format_version_is_rejected():
+    data = b"\x02" + encode(ENTRY, ZERO_CHAIN_HASH)[1:]
     with pytest.raises(NewerFormat, match="log entry 7 has format 2"):
         decode(7, data)
 
 
 def test_unknown_entry_kind_raises_newer_format():
     with pytest.raises(NewerFormat, match="log entry 7 has kind"):
-        decode(7, encode(ENTRY._replace(kind=9), ZERO_CHAIN))
+        decode(7, encode(ENTRY._replace(kind=9), ZERO_CHAIN_HASH))
 
 
 def test_checksum_error_names_entry_index():
     with pytest.raises(Corrupt, match=r"log entry 7 does not match its checksum"):
-        decode(7, encode(ENTRY, ZERO_CHAIN)[:-1] + b"\x00")
+        decode(7, encode(ENTRY, ZERO_CHAIN_HASH)[:-1] + b"\x00")
 
 
 def test_chain_hash_depends_on_earlier_entries():
     first = ENTRY._replace(index=1, origin=NO_ORIGIN)
     other = first._replace(wall_ms=first.wall_ms + 1)
     second = ENTRY._replace(index=2)
-    assert chain_after(second, chain_after(first, ZERO_CHAIN)) != chain_after(second, chain_after(other, ZERO_CHAIN))
+    assert chain_after(second, chain_after(first, ZERO_CHAIN_HASH)) != chain_after(
+        second, chain_after(other, ZERO_CHAIN_HASH)
+    )

@@ -18,7 +18,7 @@ def fail_stat(monkeypatch, error_number):
     monkeypatch.setattr(os, "stat", failing_stat)
 
 
-def test_file_type_handles_links_and_missing_paths(tmp_path):
+def test_file_checks_follow_symlinks_and_treat_broken_paths_as_missing(tmp_path):
     file, link, loop = tmp_path / "file", tmp_path / "link", tmp_path / "loop"
     file.touch()
     link.symlink_to(tmp_path)

@@ -27,7 +27,7 @@ from danube_raft.errors import (
     NewerFormat,
 )
 from danube_raft.storage import log_options, rocks_database
-from danube_raft.storage.entry_format import ZERO_CHAIN, encode
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH, encode
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.recovery import LogBase, LogPosition, scan_log
@@ -98,7 +98,7 @@ def test_new_log_is_empty_after_reopen(path):
         assert (summary.runs, summary.configurations, summary.last_stamp_ms) == ((), (), 0)
 
 
-def test_info_logs_and_manifest_stay_bounded(path, monkeypatch):
+def test_rocksdb_info_log_and_manifest_sizes_stay_bounded(path, monkeypatch):
     """A node that runs for months creates and deletes files all the time."""
     info_log_bytes, manifest_bytes = 44 << 10, 2 << 10
     monkeypatch.setattr(log_options, "MAX_INFO_LOG_BYTES", info_log_bytes)
@@ -118,7 +118,7 @@ def test_info_logs_and_manifest_stay_bounded(path, monkeypatch):
     assert summary.last.index == 40
 
 
-def test_permission_error_does_not_blame_disk(path):
+def test_permission_error_message_points_to_file_owner_not_disk(path):
     """An operator has run `node recover` as root, and the node cannot open its log."""
     rocksdb_message = f"IO error: While open a file for appending: {path}/000004.log: Permission denied"
     error = RocksDatabase(path, print).convert_error(Exception(rocksdb_message), "open the log")
@@ -191,7 +191,7 @@ def test_purge_preserves_configuration_and_cluster_time(store, path):
     assert (summary.configurations, summary.last_stamp_ms) == (((4, b"older"), (6, b"newer")), 60)
     reopened_store = RocksLogStore(path)
     reopened_store.open()
-    reopened_store.install_snapshot(9, 1, ZERO_CHAIN, LOG_BASE)
+    reopened_store.install_snapshot(9, 1, ZERO_CHAIN_HASH, LOG_BASE)
     reopened_store.close()
     summary, _ = read_log(path)
     assert (summary.configurations, summary.last_stamp_ms) == (((9, b"members"),), 90)
@@ -229,7 +229,7 @@ def test_open_reports_scan_progress(store, path, monkeypatch):
 
 def test_snapshot_install_at_matching_entry_keeps_log_suffix(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
-    chain = ZERO_CHAIN
+    chain = ZERO_CHAIN_HASH
     for log_entry in entries(1, 3):
         chain = chain_after(log_entry, chain)
     store.install_snapshot(3, 1, chain, LOG_BASE)
@@ -340,10 +340,10 @@ def test_missing_entry_error_names_index(store, path):
         read_log(path)
 
 
-def test_replaced_entry_breaks_hash_chain(store, path):
+def test_tampered_log_entry_fails_hash_chain_check(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     store.close()
-    edit_database(path, "log", struct.pack(">Q", 1), encode(entry(1, payload=b"forged"), ZERO_CHAIN))
+    edit_database(path, "log", struct.pack(">Q", 1), encode(entry(1, payload=b"forged"), ZERO_CHAIN_HASH))
     with pytest.raises(Corrupt, match="log entry 2 does not follow"):
         read_log(path)
 
@@ -382,9 +382,9 @@ def test_missing_rocksdb_current_file_is_corruption(store, path):
         read_log(path)
 
 
-def test_decreasing_terms_are_corruption():
-    first = encode(entry(1, 2), ZERO_CHAIN)
-    second = encode(entry(2, 1), chain_after(entry(1, 2), ZERO_CHAIN))
+def test_log_with_decreasing_terms_is_reported_as_corrupt():
+    first = encode(entry(1, 2), ZERO_CHAIN_HASH)
+    second = encode(entry(2, 1), chain_after(entry(1, 2), ZERO_CHAIN_HASH))
     summary, corruption = scan_log(HardState(2, 0), LogPosition(), LogPosition(), LogBase(), [(1, first), (2, second)])
     assert summary.last.index == 1
     assert corruption.message == "log entry 2 has term 1 after term 2"
@@ -484,7 +484,7 @@ def test_store_rejects_operations_after_failure(store, monkeypatch):
         lambda: store.write([Write(2, 0, entries(3, 3), None)]),
         lambda: store.read(1, 1, UNLIMITED),
         lambda: store.purge(1, LOG_BASE),
-        lambda: store.install_snapshot(9, 1, ZERO_CHAIN, LOG_BASE),
+        lambda: store.install_snapshot(9, 1, ZERO_CHAIN_HASH, LOG_BASE),
     ):
         with pytest.raises(DiskFailed, match="after an earlier failure"):
             call()
@@ -546,7 +546,9 @@ def test_second_open_is_rejected_until_close(store, path):
 def test_failed_open_releases_lock_while_exception_is_still_referenced(store, path):
     store.write([Write(1, 0, entries(1, 5), HARD_STATE)])
     store.close()
-    intact_entry = encode(entries(3, 3)[0], chain_after(entries(2, 2)[0], chain_after(entries(1, 1)[0], ZERO_CHAIN)))
+    intact_entry = encode(
+        entries(3, 3)[0], chain_after(entries(2, 2)[0], chain_after(entries(1, 1)[0], ZERO_CHAIN_HASH))
+    )
     edit_database(path, "log", struct.pack(">Q", 3), b"\x01garbage")
     with pytest.raises(Corrupt, match="log entry 3") as raised:
         RocksLogStore(path).open()

@@ -76,7 +76,7 @@ class LogWithMark:
         """Drop the most recent changes of the log."""
         self.stop()
         disk = self.log.database
-        self.log = MemoryLog(disk.copy_at(disk.durable_batch_count - write_count))
+        self.log = MemoryLog(disk.copy_at_batch_count(disk.durable_batch_count - write_count))
 
     @property
     def mark(self):
@@ -143,14 +143,14 @@ def test_durable_mark_records_last_hard_state_of_write_batch(node):
     assert node.mark.hard_state == (2, 7)
 
 
-def test_mark_is_lowered_before_truncation(node):
+def test_durable_mark_index_is_lowered_before_log_truncation(node):
     node.write(hard_state=HardState(2, 0))
     node.keeper.before_write([Write(1, 0, (entry(4, 2),), None), Write(2, 2, (entry(2, 2),), None)])
     assert node.mark.position == node.log.position_at(1)
     assert node.mark.hard_state == (2, 0)
 
 
-def test_mark_advances_before_purge():
+def test_durable_mark_index_advances_before_log_purge():
     node = LogWithMark()
     node.write(entry(1), entry(2), entry(3), hard_state=HardState(1, 0))
     node.write(entry(4))
@@ -246,7 +246,7 @@ def test_emptied_log_is_detected(node):
     assert node.detected_loss() == "the log is empty, but previously held entries up to 3 and term 1"
 
 
-def test_different_term_at_marked_index_is_detected(node):
+def test_term_mismatch_at_durable_mark_index_is_detected(node):
     node.write(entry(3, 2), truncate_from=3, hard_state=HardState(2, 0))
     node.lose_writes(1)
     assert re.search("it has term 1 and chain .*, expected term 2 and chain", node.detected_loss())
@@ -272,7 +272,7 @@ def test_different_chain_hash_at_durable_mark_index_is_detected(node):
         ((3, 2), (3, 1), True),
     ],
 )
-def test_hard_state_is_older_if_term_or_vote_is_lost(log, mark, is_older):
+def test_hard_state_comparison_detects_lost_term_or_vote(log, mark, is_older):
     assert is_hard_state_older(HardState(*log), HardState(*mark)) is is_older
 
 
@@ -297,7 +297,7 @@ def test_missing_or_corrupt_mark_is_reported_as_loss(node):
     assert node.detected_loss() == MARK_MISSING_MESSAGE
 
 
-def test_missing_mark_of_empty_log_is_reported_as_loss():
+def test_missing_durable_mark_is_data_loss_even_if_log_is_empty():
     """The mark is older than the log: both may have been lost."""
     node = LogWithMark()
     node.mark_file.delete_file()
@@ -366,7 +366,7 @@ def test_node_id_change_drops_commit_index_if_entries_were_replaced(node):
     assert node.keeper.commit_index == 0
 
 
-def test_node_id_change_takes_term_from_last_entry(node):
+def test_node_id_change_recovers_current_term_from_last_log_entry(node):
     """This holds even if both the log and the mark have lost the hard state."""
     node.write(entry(4, 3), hard_state=HardState(3, 5))
     node.mark_file.create(initial_slots(DurableMark(node_id=NODE, cluster_id=CLUSTER)))

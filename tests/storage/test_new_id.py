@@ -63,7 +63,7 @@ def test_node_id_change_records_previous_ids_and_keeps_log(data_dir):
     assert data_dir.next_boot_epoch() == 2
 
 
-def test_node_id_change_saves_members_but_does_not_allow_bootstrapping(data_dir):
+def test_node_id_change_keeps_member_list_but_cannot_bootstrap_cluster(data_dir):
     """The log may be lost, and only the initialiser may create a new log."""
     assert data_dir.read_founding_record() is None
     assign_new_id(data_dir)
@@ -86,7 +86,7 @@ def test_node_id_change_preserves_learner_flag(data_dir):
 
 
 @pytest.mark.parametrize("corruption", ["missing", "flipped"])
-def test_lost_identity_is_recovered_from_mark(data_dir, corruption):
+def test_lost_node_identity_is_recovered_from_durable_mark(data_dir, corruption):
     file = data_dir.path / "identity.json"
     if corruption == "missing":
         file.unlink()
@@ -174,7 +174,7 @@ def test_crash_during_id_change_never_reactivates_old_id(data_dir, monkeypatch, 
     assert open_log(data_dir).last.index == 40
 
 
-def test_interrupted_move_to_set_aside_directory_is_resumed(data_dir, monkeypatch):
+def test_interrupted_move_to_quarantine_directory_is_resumed(data_dir, monkeypatch):
     """The directory is not mistaken for a new one until all files are moved."""
     (data_dir.path / "identity.json").write_text("damaged")
     names = {"snapshots", "mark", "node.key", "identity.json", "boot_epoch.json", "log"}

@@ -107,7 +107,7 @@ def test_recovery_as_root_gives_files_to_directory_owner(path):
     assert {(child.stat().st_uid, child.stat().st_gid) for child in path.rglob("*")} == {(USER.pw_uid, USER.pw_gid)}
 
 
-def test_inherit_owner_does_not_follow_symlinks(public_dir, path):
+def test_chown_to_directory_owner_does_not_follow_symlinks(public_dir, path):
     outside_path = public_dir / "outside"
     outside_path.mkdir()
     (outside_path / "file").touch()
@@ -118,7 +118,7 @@ def test_inherit_owner_does_not_follow_symlinks(public_dir, path):
     assert (outside_path.stat().st_uid, (outside_path / "file").stat().st_uid) == (0, 0)
 
 
-def test_inherit_owner_skips_hard_linked_file(public_dir, path):
+def test_chown_to_directory_owner_skips_hard_linked_file(public_dir, path):
     (public_dir / "outside").touch()
     (path / "log" / "link").hardlink_to(public_dir / "outside")
     ownership.inherit_owner(path / "log")

@@ -84,7 +84,7 @@ def open_in_subprocess(log):
 
 
 @pytest.mark.parametrize("find_file", [wal, manifest])
-def test_complete_wal_record_of_recyclable_type_is_corruption(log, find_file):
+def test_unexpected_record_type_in_middle_of_wal_is_reported_as_corrupt(log, find_file):
     assert callable(find_file)
     file = find_file(log)
     data = bytearray(file.read_bytes())
@@ -98,7 +98,7 @@ def test_complete_wal_record_of_recyclable_type_is_corruption(log, find_file):
 
 @pytest.mark.parametrize("find_file", [wal, manifest])
 @pytest.mark.parametrize("type_", RECYCLED_TYPES)
-def test_recyclable_record_type_in_trailing_wal_garbage_is_torn_tail(log, find_file, type_):
+def test_trailing_wal_garbage_is_torn_write_even_with_recyclable_type_byte(log, find_file, type_):
     """As with garbage of any other type, a power failure can leave such a tail."""
     assert callable(find_file)
     file = find_file(log)

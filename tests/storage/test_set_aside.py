@@ -12,7 +12,7 @@ def write_snapshot(data_dir, name):
     (data_dir / "snapshots" / name).write_bytes(bytes(100))
 
 
-def test_only_latest_set_aside_files_are_retained(tmp_path):
+def test_only_latest_quarantined_files_are_retained(tmp_path):
     for name in ("first", "second"):
         write_snapshot(tmp_path, name)
         set_aside(tmp_path, ["snapshots"])
@@ -21,7 +21,7 @@ def test_only_latest_set_aside_files_are_retained(tmp_path):
 
 
 @pytest.mark.parametrize(("required_bytes", "is_retained"), [(1_000, True), (1_001, False)])
-def test_set_aside_files_are_deleted_when_space_is_short(tmp_path, required_bytes, is_retained, monkeypatch):
+def test_quarantined_files_are_deleted_when_disk_space_is_low(tmp_path, required_bytes, is_retained, monkeypatch):
     monkeypatch.setattr(disk_space, "free_bytes", lambda _: 1_000)
     assert reclaim_space(tmp_path, required_bytes) == 1_000
     write_snapshot(tmp_path, "x")

@@ -182,31 +182,31 @@ def test_injected_disk_failure_happens_only_once(memory_dir, operation, when):
     attempt = (lambda: list(store.read(meta))) if operation == READ else (lambda: write_snapshot(memory_dir, 6))
     with pytest.raises(DiskFailed):
         attempt()
-    assert not memory_dir.armed_operations
+    assert not memory_dir.operations_set_to_fail
     assert not memory_dir.unfinished
     assert len(memory_dir.snapshot_names) == 1 + (when == AFTER)
     write_snapshot(memory_dir, 7)
     assert store.list_snapshots().candidates[0].index == 7
 
 
-def test_injected_disk_failure_waits_for_given_call_count(memory_dir):
+def test_injected_disk_failure_fires_after_given_number_of_successful_calls(memory_dir):
     memory_dir.fail_next(READ, successes_before_failure=2)
     write_snapshot(memory_dir)
-    assert memory_dir.armed_operations == {READ}
+    assert memory_dir.operations_set_to_fail == {READ}
     memory_dir.raise_if_failure_armed(READ)
     memory_dir.raise_if_failure_armed(READ)
     with pytest.raises(OSError, match="Input/output"):
         memory_dir.raise_if_failure_armed(READ)
     memory_dir.raise_if_failure_armed(READ)
     assert memory_dir.injected_failures == {READ: 1}
-    assert not memory_dir.armed_operations
+    assert not memory_dir.operations_set_to_fail
 
 
-def test_one_injected_failure_can_be_canceled(memory_dir):
+def test_canceling_one_injected_failure_leaves_others_pending(memory_dir):
     memory_dir.fail_next(READ)
     memory_dir.fail_next(COMMIT)
     memory_dir.disarm(READ)
-    assert memory_dir.armed_operations == {COMMIT}
+    assert memory_dir.operations_set_to_fail == {COMMIT}
 
 
 def test_healing_simulated_disk_cancels_injected_failures(memory_dir):

@@ -28,7 +28,7 @@ def test_snapshot_is_synced_before_rename_and_directory_after(tmp_path, monkeypa
     assert calls.calls[-6:-4] == ["fdatasync", "close"]
 
 
-def test_partial_writes_are_completed(tmp_path, monkeypatch):
+def test_snapshot_writer_continues_after_short_pwrite(tmp_path, monkeypatch):
     expected = write_snapshot_file(tmp_path).read_bytes()
     write = os.pwrite
     with monkeypatch.context() as patch:

@@ -84,7 +84,7 @@ GOLDEN = (
 )  # fmt: skip
 
 
-def test_file_does_not_depend_on_write_chunking(tmp_path):
+def test_snapshot_bytes_are_identical_for_any_write_chunk_size(tmp_path):
     first = write_snapshot_file(tmp_path).read_bytes()
     writer = SnapshotWriter(tmp_path, META)
     writer.write(PAYLOAD)
@@ -157,7 +157,7 @@ def split_frames(data):
     return [body[start : start + size] for start in range(0, len(body), size)]
 
 
-def test_swapped_frames_are_rejected_before_use(tmp_path):
+def test_snapshot_with_reordered_frames_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()
     frames = split_frames(data)
@@ -195,9 +195,9 @@ def test_shortened_payload_with_valid_footer_fails_sha256(tmp_path):
 
 def with_footer(body, size, frames):
     """`body` with a footer that has valid checksums, whatever its numbers are."""
-    footer_fields = snapshot_file._FOOTER.pack(size, frames)
+    footer_fields = snapshot_file._FOOTER_STRUCT.pack(size, frames)
     crc = snapshot_file._frame_crc(footer_fields, frames, 0, crc32(body[:HEADER_BYTES]))
-    body += snapshot_file._FRAME_HEADER.pack(0, crc) + footer_fields
+    body += snapshot_file._FRAME_HEADER_STRUCT.pack(0, crc) + footer_fields
     return body + hashlib.sha256(body).digest()
 
 
@@ -218,7 +218,7 @@ def test_frame_overlapping_footer_is_reported_as_truncation(tmp_path):
     size = HEADER_BYTES + 11 + FOOTER_BYTES
     footer_prefix = with_footer(header, size, 1)[HEADER_BYTES : HEADER_BYTES + 8]
     crc = snapshot_file._frame_crc(b"abc" + footer_prefix, 0, 11, crc32(header))
-    path.write_bytes(with_footer(header + snapshot_file._FRAME_HEADER.pack(11, crc) + b"abc", size, 1))
+    path.write_bytes(with_footer(header + snapshot_file._FRAME_HEADER_STRUCT.pack(11, crc) + b"abc", size, 1))
     assert read_meta(path).size == size
     with pytest.raises(Corrupt, match="truncated"):
         verify(path)

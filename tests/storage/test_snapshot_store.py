@@ -90,7 +90,7 @@ def test_find_returns_snapshot_or_raises_if_it_is_unusable(store):
         SnapshotDir(store.directory / "none", CLUSTER).find(1, 1)
 
 
-def test_skipped_files_are_listed_with_reason(store):
+def test_snapshot_listing_reports_unusable_files_with_reason(store):
     intact = add_snapshot(store, 1)
     truncated, foreign, renamed, newer = (add_snapshot(store, index) for index in (2, 3, 4, 5))
     path = store.path(truncated)

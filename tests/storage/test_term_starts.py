@@ -51,7 +51,7 @@ def reopen(log):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_term_starts_match_model_across_random_operations(seed):
+def test_term_start_indexes_match_reference_model_after_random_log_operations(seed):
     rng, terms, term, purged_index = random.Random(seed), [1], 1, 0
     log = build_log(terms)
     for _ in range(60):
@@ -79,7 +79,7 @@ def test_term_starts_match_model_across_random_operations(seed):
         assert list(log.term_starts) == expected_starts(terms)
 
 
-def test_term_starts_are_unknown_after_purge_by_older_release(monkeypatch):
+def test_term_start_indexes_are_unknown_after_log_purge_by_older_release(monkeypatch):
     terms = [1, 2, 2, 3, 3, 4]
     log = build_log(terms)
     log.purge(2, LogBase())
@@ -90,13 +90,13 @@ def test_term_starts_are_unknown_after_purge_by_older_release(monkeypatch):
     assert list(log.term_starts) == [TermStart(5, 3), positions(terms)[6]]
 
 
-def test_term_starts_are_unknown_after_snapshot_from_older_release():
+def test_term_start_indexes_are_unknown_after_snapshot_from_older_release():
     log = build_log([1, 2])
     log.install_snapshot(9, 2, b"c" * 16, LogBase())
     assert list(log.term_starts) == [TermStart(9, 2)]
 
 
-def test_purge_retains_only_the_newest_term_starts():
+def test_log_purge_retains_only_newest_term_start_indexes():
     terms = list(range(1, MAX_TERM_STARTS + 10))
     log = build_log(terms)
     log.purge(len(terms), LogBase())
@@ -115,6 +115,6 @@ def test_purge_retains_only_the_newest_term_starts():
     ],
     ids=["empty", "partial row", "repeated row", "decreasing term", "too many rows"],
 )
-def test_invalid_term_starts_are_rejected(packed):
+def test_invalid_term_start_indexes_are_rejected(packed):
     with pytest.raises(Malformed, match="term starts"):
         unpack_term_starts(packed)

@@ -4,7 +4,14 @@ import secrets
 
 from zmq.utils import z85
 
-from danube_raft.wire.credentials import CLIENT_PORT_LABEL, ClusterKey, UserKey, derive_secret, public_key, to_line
+from danube_raft.wire.credentials import (
+    CLIENT_PORT_LABEL,
+    ClusterKey,
+    UserKey,
+    derive_secret,
+    encode_key_line,
+    public_key,
+)
 
 
 class ClusterKeys:
@@ -21,13 +28,15 @@ class ClusterKeys:
         ports = [derive_secret(line.secret, CLIENT_PORT_LABEL) for line in lines or (self.cluster,)]
         path.touch(0o600)
         path.write_text(
-            "".join(f"{to_line(UserKey(z85.decode(public_key(port).encode()), self.admin))}\n" for port in ports)
+            "".join(
+                f"{encode_key_line(UserKey(z85.decode(public_key(port).encode()), self.admin))}\n" for port in ports
+            )
         )
         return path
 
     def write(self, *lines):
         self.path.touch(0o600)
-        self.path.write_text("".join(f"{to_line(line)}\n" for line in lines))
+        self.path.write_text("".join(f"{encode_key_line(line)}\n" for line in lines))
 
     def authenticate(self, socket, secret, label=CLIENT_PORT_LABEL):
         """Configure `socket` to authenticate with this secret key to ports that use the key `label`."""

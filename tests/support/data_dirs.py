@@ -8,7 +8,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import MarkFile
-from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovery import LogBase, LogPosition
@@ -60,7 +60,7 @@ def build_data_dir(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch
     mark.open(0)
     log.write(writes)
     mark.after_write(writes)
-    machine, chain = Machine(), ZERO_CHAIN
+    machine, chain = Machine(), ZERO_CHAIN_HASH
     for entry in sample_entries(boot_epoch=boot_epoch):
         machine.apply(entry)
         chain = chain_after(entry, chain)
@@ -82,7 +82,7 @@ def build_data_dir(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch
 
 
 def log_points():
-    by_index, chain = {}, ZERO_CHAIN
+    by_index, chain = {}, ZERO_CHAIN_HASH
     for entry in sample_entries():
         chain = chain_after(entry, chain)
         by_index[entry.index] = LogPosition(entry.index, entry.term, chain)

@@ -74,9 +74,9 @@ class PipelinedWriter:
             body = self._socket.recv_multipart()[-1]
             now = time.monotonic()
             for reply in wire.unpack_replies(body):
-                if reply[wire.R_STATUS] != wire.STATUS_OK:
+                if reply[wire.REPLY_STATUS] != wire.STATUS_OK:
                     raise decode_error(reply)
-                self.latencies.append(now - self._sent_at.pop(reply[wire.R_REQUEST_ID]))
+                self.latencies.append(now - self._sent_at.pop(reply[wire.REPLY_REQUEST_ID]))
 
     def close(self):
         self._context.destroy(linger=0)

@@ -8,7 +8,7 @@ from stepped_handler import SteppedHandler
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
 from danube_raft.node.consensus.snapshot_sender import HEARTBEATS_BEFORE_RESEND
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
@@ -183,7 +183,7 @@ def make_follower(config=SMALL_LIMITS, last_index=20, size=10):
     node.follow(1)
     node.receive_from_peer(1, peer.AppendEntries(1, 1, last_index, 0, entries(2, last_index, size=size)))
     node.receive(LOG, local.LogChunk(1, entries(1, 1, 1)))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     node.receive(KV, local.Applied(last_index))
     node.sent.clear()
     return node

@@ -32,7 +32,7 @@ def test_request_header_layout_is_stable():
     assert request[client.TIMEOUT_MS : client.ARGS] == (5, "stale", (9, 8), 7, 6, 4)
 
 
-def test_request_needs_only_version_op_and_id():
+def test_request_header_fields_after_request_id_are_optional():
     assert client.check((1, "status", 3)) == (1, "status", 3, None, None, None, None, None, None)
     with pytest.raises(InvalidArgument):
         client.check((1, "get", 3))
@@ -42,8 +42,8 @@ def test_reply_header_layout_is_stable():
     reply = (1, 5, 0, 11, 12, 13, 14, "result")
     assert list(client.unpack_replies(codec.pack(reply) * 2)) == [reply, reply]
     assert [
-        client.R_REQUEST_ID, client.R_STATUS, client.R_CLUSTER_ID, client.R_NODE_ID, client.R_TERM,
-        client.R_REVISION, client.R_RESULT,
+        client.REPLY_REQUEST_ID, client.REPLY_STATUS, client.REPLY_CLUSTER_ID, client.REPLY_NODE_ID, client.REPLY_TERM,
+        client.REPLY_REVISION, client.REPLY_RESULT,
     ] == [1, 2, 3, 4, 5, 6, 7]  # fmt: skip
 
 
@@ -136,19 +136,19 @@ def test_deeply_nested_field_is_rejected_without_recursion_error(position):
 
 
 @pytest.mark.parametrize("raw_request", [None, 5, "x", b"x", (), (1,), (1, "get"), [1, "get", 1], {1: 2}])
-def test_non_request_value_is_rejected(raw_request):
+def test_message_without_request_structure_raises_invalid_argument(raw_request):
     with pytest.raises(InvalidArgument):
         client.check(raw_request)
     assert not client.is_request(raw_request)
 
 
-def test_is_request_depends_only_on_valid_request_id():
+def test_message_is_recognized_as_request_by_valid_request_id_alone():
     assert client.is_request((9, None, 77))
     assert not client.is_request((9, None, True))
     assert not client.is_request((9, None, -1))
 
 
-def test_operation_kind_classifies_operations():
+def test_operations_have_expected_read_write_or_internal_kind():
     kinds = {op: client.operation_kind(op) for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
         "expire", "digest_report", "announce", "raise_feature_level", "confirm_feature_level",

@@ -109,7 +109,7 @@ def test_frames_of_every_release_are_decoded(recording):
             assert client.check(codec.unpack(frame))[client.OP] == name
         else:
             for reply in client.unpack_replies(frame):
-                status, result = reply[client.R_STATUS], reply[client.R_RESULT :]
+                status, result = reply[client.REPLY_STATUS], reply[client.REPLY_RESULT :]
                 if status:
                     assert isinstance(from_wire(status, *result), DanubeRaftError)
                 elif name in result_decoders:
@@ -127,7 +127,7 @@ def test_status_maps_keep_fields_of_earlier_releases(recording, danube_store):
         ("members", member),
     ):
         (reply,) = client.unpack_replies(frames["reply", op])
-        recorded_map = reply[client.R_RESULT][0] if op == "members" else reply[client.R_RESULT]
+        recorded_map = reply[client.REPLY_RESULT][0] if op == "members" else reply[client.REPLY_RESULT]
         assert recorded_map.keys() - current_map.keys() == set(), (
             f"{op} had these fields in {recording.name}, and lacks them now"
         )

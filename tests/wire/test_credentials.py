@@ -16,17 +16,17 @@ USER_KEY = UserKey(bytes(range(64, 96)), bytes(range(96, 128)))
 
 def test_key_file_encoding_is_stable():
     """Existing key files must remain readable in all later versions."""
-    assert credentials.to_line(CLUSTER_KEY) == (
+    assert credentials.encode_key_line(CLUSTER_KEY) == (
         "danube-cluster:AQABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4fICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj_4pAgr"
     )
-    assert len(credentials.to_line(USER_KEY)) == len("danube-user:") + 92
+    assert len(credentials.encode_key_line(USER_KEY)) == len("danube-user:") + 92
 
 
 def test_key_derivation_is_stable():
     """Nodes of two versions derive the same keys. ZeroMQ accepts each derived key."""
     assert [
         credentials.public_key(credentials.derive_secret(CLUSTER_KEY.secret, label))
-        for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL, credentials.JOINING_LABEL)
+        for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL, credentials.JOINING_NODE_KEY_LABEL)
     ] == [
         "{VyNAKe!Pg}^$v2@{K3NlU>Mmiw8!U>TlO9n8Oq6",
         ":J!mou96vHgFWU6SjQSzIpYQ7<VbRQ3UjvrhU/@J",
@@ -35,20 +35,20 @@ def test_key_derivation_is_stable():
 
 
 def test_key_file_round_trips():
-    text = f"\ufeff# made for a test\r\n\r\n  {credentials.to_line(CLUSTER_KEY)}\r\n"
+    text = f"\ufeff# made for a test\r\n\r\n  {credentials.encode_key_line(CLUSTER_KEY)}\r\n"
     assert credentials.parse_keys(text, ClusterKey, "a.key") == (CLUSTER_KEY,)
     assert credentials.parse_keys(text + text[1:], ClusterKey, "a.key") == (CLUSTER_KEY, CLUSTER_KEY)
-    assert credentials.parse_keys(credentials.to_line(USER_KEY), UserKey, "a.key") == (USER_KEY,)
+    assert credentials.parse_keys(credentials.encode_key_line(USER_KEY), UserKey, "a.key") == (USER_KEY,)
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         ("", "must contain one key"),
-        (f"{credentials.to_line(CLUSTER_KEY)}\n" * 3, "must contain one key"),
-        (credentials.to_line(USER_KEY), "is an access key; a node needs the cluster key"),
-        (credentials.to_line(CLUSTER_KEY)[:-1], "corrupt or incomplete"),
-        (credentials.to_line(CLUSTER_KEY).replace("AQAB", "AQAC"), "corrupt or incomplete"),
+        (f"{credentials.encode_key_line(CLUSTER_KEY)}\n" * 3, "must contain one key"),
+        (credentials.encode_key_line(USER_KEY), "is an access key; a node needs the cluster key"),
+        (credentials.encode_key_line(CLUSTER_KEY)[:-1], "corrupt or incomplete"),
+        (credentials.encode_key_line(CLUSTER_KEY).replace("AQAB", "AQAC"), "corrupt or incomplete"),
         ("secret", "is not in key file format"),
     ],
 )
@@ -62,7 +62,7 @@ def test_invalid_key_file_is_rejected_without_quoting_key(text, message):
 def test_world_readable_or_missing_key_file_is_rejected(tmp_path):
     """Group access is allowed, because mounted secrets need it."""
     path = tmp_path / "broker.key"
-    path.write_text(credentials.to_line(USER_KEY))
+    path.write_text(credentials.encode_key_line(USER_KEY))
     path.chmod(0o640)
     assert credentials.read_file(path, UserKey) == (USER_KEY,)
     path.chmod(0o644)
@@ -72,6 +72,6 @@ def test_world_readable_or_missing_key_file_is_rejected(tmp_path):
         credentials.read_file(tmp_path / "missing.key", UserKey)
 
 
-def test_public_key_matches_zeromq():
+def test_derived_public_key_equals_zeromq_curve_public_key():
     secret = secrets.token_bytes(32)
     assert credentials.public_key(secret) == zmq.curve_public(z85.encode(secret)).decode()

@@ -54,7 +54,7 @@ def test_every_operation_has_sample_request_and_documents_its_result():
     assert undescribed_names == [], 'end the docstring with "Result: …"'
 
 
-def test_decoded_defaults_of_newer_arguments_are_omitted_for_older_nodes():
+def test_new_default_arguments_are_still_omitted_after_msgpack_round_trip():
     """Older nodes reject these arguments, and `omit_defaults` compares them with their defaults by identity."""
     for declaration in (*OPERATIONS.values(), *STEPS.values()):
         original_count = declaration.max_arguments - declaration.added_arguments
@@ -85,14 +85,14 @@ def test_operation_without_permissions_cannot_be_declared():
             pass
 
 
-def test_named_arguments_match_their_wire_positions():
+def test_positional_wire_arguments_are_parsed_into_named_fields():
     request = client.check((1, "range", 7, *[None] * 6, b"/p", 5, None, 9, True))
     op = client.parse_operation(request)
     assert type(op) is RangeOp
     assert op == RangeOp(prefix="/p", limit=5, revision=9, keys_only=True)
 
 
-def test_to_wire_omits_defaults_of_newer_arguments():
+def test_encoding_omits_later_added_arguments_that_have_default_values():
     assert RangeOp("/p").to_wire() == ("/p", None, None, None, False, False, False, None, None)
     assert RangeOp("/p", watchable=True).to_wire()[-2:] == (False, True)
     assert PutOp("/a", b"v").to_wire() == ("/a", b"v", False, 0)

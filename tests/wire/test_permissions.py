@@ -110,5 +110,5 @@ def test_every_argument_dependent_permission_has_a_test_case(declarations, cases
         ("/é", "/í", ByteKey(b"/\xc3")),
     ],
 )
-def test_shared_prefix_covers_all_keys_of_range(start, end, prefix):
+def test_shared_prefix_is_common_to_all_keys_in_range(start, end, prefix):
     assert shared_prefix(start, end) == prefix

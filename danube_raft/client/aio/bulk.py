@@ -115,7 +115,7 @@ class AsyncBulk(AsyncStoreBase):
                 for job in jobs:
                     if job.error is not None:
                         raise job.error
-                    backlog.remove_first()
+                    backlog.remove_oldest_item()
                     yield job.result
 
     async def _write_many(
@@ -166,7 +166,7 @@ class AsyncBulk(AsyncStoreBase):
             )
 
         bulk_pipeline = Pipeline(new_call, serial_permits, self._timeout_ms, stops_at_error)
-        while not bulk_pipeline.has_stopped:
+        while not bulk_pipeline.has_stopped_on_error:
             if not bulk_pipeline.queued_jobs:
                 bulk_pipeline.queued_jobs.extend(await reader.read_batch())
             if not bulk_pipeline.queued_jobs:
@@ -210,7 +210,7 @@ async def _report_write_results(
                 backlog.failures[backlog.reported_count] = (job.item, job.error)
             else:
                 await run_callback(on_error, job.item, job.error)
-            backlog.remove_first()
+            backlog.remove_oldest_item()
     if not backlog.failures:
         return None
     _, first_error = backlog.failures[min(backlog.failures)]

@@ -76,14 +76,14 @@ class _LinkDriver:
         self._on_polled = on_polled
         self._on_lost = on_lost
         self._is_poll_scheduled = self._closed = False
-        self._descriptors = link.descriptors()
-        for descriptor in self._descriptors:
+        self._file_descriptors = link.descriptors()
+        for descriptor in self._file_descriptors:
             loop.add_reader(descriptor, self.poll)
 
     def close(self) -> None:
         """Close the connection. There are no callbacks after this."""
         self._closed = True
-        for descriptor in self._descriptors:
+        for descriptor in self._file_descriptors:
             self._loop.remove_reader(descriptor)
         self._link.close()
 
@@ -129,7 +129,7 @@ class AsyncChannel:
         self._link_drivers: dict[str, _LinkDriver] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = math.inf
-        self._context_termination: asyncio.Future[None] | None = None
+        self._zmq_shutdown_future: asyncio.Future[None] | None = None
 
     def connect(self, endpoint: str) -> Link:
         """Open a link, which the caller must close."""
@@ -185,10 +185,12 @@ class AsyncChannel:
                 partial(self._on_handshake_diagnosed, parked_calls)
             )
 
-    def _on_handshake_diagnosed(self, parked_calls: list[PendingCall], diagnosis: asyncio.Future[str]) -> None:
+    def _on_handshake_diagnosed(
+        self, parked_calls: list[PendingCall], auth_failure_future: asyncio.Future[str]
+    ) -> None:
         auth_failure = ""
         try:
-            auth_failure = diagnosis.result()
+            auth_failure = auth_failure_future.result()
         finally:
             self.multiplexer.resume(parked_calls, auth_failure)
             self.set_timer()
@@ -201,11 +203,11 @@ class AsyncChannel:
         while self._link_drivers:
             _, driver = self._link_drivers.popitem()
             driver.close()
-        if self._context_termination is None:
-            self._context_termination = self._terminate_context()
-        return self._context_termination
+        if self._zmq_shutdown_future is None:
+            self._zmq_shutdown_future = self._terminate_zmq_context()
+        return self._zmq_shutdown_future
 
-    def _terminate_context(self) -> asyncio.Future[None]:
+    def _terminate_zmq_context(self) -> asyncio.Future[None]:
         assert self.loop is not None
         try:
             # This blocks until the last messages of the watches are sent.
@@ -213,13 +215,13 @@ class AsyncChannel:
         except RuntimeError:
             # The main thread has exited, so executors are no longer available.
             self.context.term()
-            termination = self.loop.create_future()
-            termination.set_result(None)
-            return termination
+            shutdown_future = self.loop.create_future()
+            shutdown_future.set_result(None)
+            return shutdown_future
 
     def abandon(self) -> bool:
         """Close the channel without waiting, from any thread. Returns False if it was closed already."""
-        if self._context_termination is not None:
+        if self._zmq_shutdown_future is not None:
             return False
         if self.loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -132,10 +132,10 @@ class AsyncLease(AsyncManagedResource):
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        elapsed_fraction = (now_ms() - self._renewed_at) / self._ttl_ms
-        if self._loss_reason or elapsed_fraction >= LOST_TTL_FRACTION or self._is_forked:
+        elapsed_ttl_fraction = (now_ms() - self._renewed_at) / self._ttl_ms
+        if self._loss_reason or elapsed_ttl_fraction >= LOST_TTL_FRACTION or self._is_forked:
             return State.LOST
-        return State.SUSPENDED if elapsed_fraction >= SUSPENDED_TTL_FRACTION else State.CONNECTED
+        return State.SUSPENDED if elapsed_ttl_fraction >= SUSPENDED_TTL_FRACTION else State.CONNECTED
 
     @property
     def ttl_ms(self) -> int:
@@ -432,8 +432,8 @@ class AsyncLock(AsyncLease):
         """
         deadline = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
         await super().open()
-        lock_closers = self._store._pool.waiting_lock_closers  # noqa: SLF001 -- the client closes waiting locks
-        lock_closers.add(self.aclose)
+        close_callbacks = self._store._pool.pending_lock_close_callbacks  # noqa: SLF001 -- the client closes waiting locks
+        close_callbacks.add(self.aclose)
         async with AsyncExitStack() as exit_stack:
             exit_stack.push_async_callback(self.aclose)
             try:
@@ -442,7 +442,7 @@ class AsyncLock(AsyncLease):
             except TimeoutError:
                 raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
             finally:
-                lock_closers.discard(self.aclose)
+                close_callbacks.discard(self.aclose)
                 self._acquire_cancel_scope = None
             exit_stack.pop_all()
         self._update_state()

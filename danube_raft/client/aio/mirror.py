@@ -48,7 +48,7 @@ STATE_CHECK_INTERVAL_MS = 1_000
 """Interval at which the state of an idle watch is checked."""
 FAILOVER_GRACE_MS = 2 * STATE_CHECK_INTERVAL_MS
 """If the watch fails over to another node within this time, the state stays CONNECTED."""
-REVISIONS_PER_YIELD = 16
+REVISIONS_PER_LOOP_YIELD = 16
 """Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
 
 
@@ -157,7 +157,7 @@ class AsyncConnection(AsyncManagedResource):
 
     async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""
-        iterations, next_discovery_at = 0, now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
+        iterations, next_member_discovery_at = 0, now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
         while not watch.closed:
             events: list[Event] = []
             with suppress(TimeoutError):
@@ -177,10 +177,10 @@ class AsyncConnection(AsyncManagedResource):
                 self._last_connected_at = now_ms()
             self._notify_listeners(self.state)
             iterations += 1
-            if iterations % REVISIONS_PER_YIELD == 0:
+            if iterations % REVISIONS_PER_LOOP_YIELD == 0:
                 await asyncio.sleep(0)
-            if now_ms() >= next_discovery_at:
-                next_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
+            if now_ms() >= next_member_discovery_at:
+                next_member_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
                 await self._trigger_member_discovery()
         raise Rejected("the store is closed")
 

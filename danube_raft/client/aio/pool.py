@@ -33,7 +33,7 @@ from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.session import ClientSession
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.wire import limits
-from danube_raft.wire.client import needs_serial
+from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
 
 WRITE_PERMITS_MAX = 1_024
@@ -48,7 +48,7 @@ LOCK_REQUESTS_MAX = 16_384
 """Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
-def _resolve_on_done(completion: asyncio.Future[None], _: PendingCall) -> None:
+def _resolve_call_future(completion: asyncio.Future[None], _: PendingCall) -> None:
     if not completion.done():
         completion.set_result(None)
 
@@ -69,17 +69,17 @@ class AsyncPool:
         self.owner = OwnerProcess()
         self._discovery_lock = asyncio.Lock()
         """Held by the request that performs cluster discovery."""
-        self._loop_binding_lock = threading.Lock()
+        self._event_loop_binding_lock = threading.Lock()
         """Held while a thread binds the client to its event loop."""
         self._open_handles: WeakSet[AsyncCloseable] = WeakSet()
         """The client's open watches and handles. An unreferenced watch is closed when it is garbage-collected."""
-        self.waiting_lock_closers: set[Callable[[], Awaitable[None]]] = set()
+        self.pending_lock_close_callbacks: set[Callable[[], Awaitable[None]]] = set()
         """The `aclose` methods of locks that the store still waits for."""
         self.revoke_tasks: dict[asyncio.Task[None], None] = {}
         """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
         self._in_flight_count = 0
         """The number of requests and pipelines in flight."""
-        self._idle_future: asyncio.Future[None] | None = None
+        self._requests_drained_future: asyncio.Future[None] | None = None
         self._write_permits = AsyncPermits(WRITE_PERMITS_MAX)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
         self._lock_request_permits = AsyncPermits(LOCK_REQUESTS_MAX)
@@ -116,7 +116,7 @@ class AsyncPool:
         loop = asyncio.get_running_loop()
         channel = self.channel
         if channel.loop is None:
-            with self._loop_binding_lock:
+            with self._event_loop_binding_lock:
                 channel.loop = channel.loop or loop
         if loop is not channel.loop:
             raise Rejected("the store belongs to the event loop that first used it: open a new store in this loop")
@@ -135,7 +135,7 @@ class AsyncPool:
         """Send a request, and return its completed call. Raises the error of a failed request."""
         started_at = now_ms()
         loop = self.check_usable()
-        is_write = needs_serial(op)
+        is_write = needs_deduplication_serial(op)
         semaphore, permit_count = self._other_request_permits, 1
         if is_write:
             semaphore, permit_count = (
@@ -146,17 +146,17 @@ class AsyncPool:
             semaphore = self._lock_request_permits
         if not semaphore.try_acquire(permit_count) and not await semaphore.acquire(timeout_ms, permit_count):
             raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
-        serials_to_release = 0
+        freed_serial_count = 0
         try:
             if is_write:
                 if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
                     started_at + timeout_ms - now_ms()
                 ):
                     raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
-                serials_to_release = 1
+                freed_serial_count = 1
             if self.owner.closed:
                 self.check_usable()
-            is_idle = not self._in_flight_count and not self._open_handles
+            is_client_idle = not self._in_flight_count and not self._open_handles
             call = Call(
                 self.session,
                 endpoints,
@@ -167,21 +167,21 @@ class AsyncPool:
                 consistency,
                 single_attempt,
                 cluster_id,
-                is_idle,
+                is_client_idle,
             )
             completion: asyncio.Future[None] = loop.create_future()
-            pending_call = PendingCall(call, partial(_resolve_on_done, completion))
+            pending_call = PendingCall(call, partial(_resolve_call_future, completion))
             self._in_flight_count += 1
             try:
                 self.channel.start(pending_call)
                 await completion
             finally:
                 self.channel.multiplexer.cancel(pending_call)
-                serials_to_release = call.close()
+                freed_serial_count = call.close()
                 self._decrement_in_flight()
         finally:
-            if serials_to_release:
-                self.serial_permits.release(serials_to_release)
+            if freed_serial_count:
+                self.serial_permits.release(freed_serial_count)
             semaphore.release(permit_count)
         if pending_call.error is not None:
             get_callback_timer().annotate_error(pending_call.error, started_at)
@@ -198,7 +198,7 @@ class AsyncPool:
                 if pipeline.is_waiting_for_permit:
                     pipeline.resume_after_permit_wait(multiplexer, await pipeline.permits.acquire(pipeline.timeout_ms))
                 self.channel.set_timer()
-                if pipeline.must_wait:
+                if pipeline.must_wait_for_reply:
                     completion: asyncio.Future[None] = loop.create_future()
                     pipeline.wake = partial(resolve_future, completion)
                     await completion
@@ -210,8 +210,8 @@ class AsyncPool:
 
     def _decrement_in_flight(self) -> None:
         self._in_flight_count -= 1
-        if self._idle_future is not None and not self._in_flight_count:
-            resolve_future(self._idle_future)
+        if self._requests_drained_future is not None and not self._in_flight_count:
+            resolve_future(self._requests_drained_future)
 
     def register(self, handle: AsyncCloseable) -> None:
         """Record a watch or handle, so that the store closes it."""
@@ -231,10 +231,10 @@ class AsyncPool:
         loop = self.check_loop()
         try:
             # Leaving a lock's queue needs a request, so do it before new requests are rejected.
-            await asyncio.gather(*[aclose() for aclose in self.waiting_lock_closers])
+            await asyncio.gather(*[aclose() for aclose in self.pending_lock_close_callbacks])
         finally:
             self.owner.closed = True
-        for aclose in [*[handle.aclose for handle in self._open_handles], *self.waiting_lock_closers]:
+        for aclose in [*[handle.aclose for handle in self._open_handles], *self.pending_lock_close_callbacks]:
             await aclose()
         try:
             for task in self.revoke_tasks:
@@ -242,12 +242,12 @@ class AsyncPool:
             if self.revoke_tasks:
                 await asyncio.wait(self.revoke_tasks)
             while self._in_flight_count:
-                if self._idle_future is None or self._idle_future.done():
-                    self._idle_future = loop.create_future()
-                await asyncio.shield(self._idle_future)
+                if self._requests_drained_future is None or self._requests_drained_future.done():
+                    self._requests_drained_future = loop.create_future()
+                await asyncio.shield(self._requests_drained_future)
         finally:
-            context_termination = self.channel.close()
-        await asyncio.shield(context_termination)
+            zmq_shutdown_future = self.channel.close()
+        await asyncio.shield(zmq_shutdown_future)
 
     def __del__(self) -> None:
         # `__init__` may have failed before it created the channel.

@@ -46,7 +46,7 @@ class AsyncInputReader:
         self._task: asyncio.Task[None] | None = None
         self._items_needed_event = asyncio.Event()
         """Set while the call waits for a batch that is not full."""
-        self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._wakeup_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Completed at the first item of a batch, when the batch is full, and when the input ends."""
         self._is_closing = False
 
@@ -56,7 +56,7 @@ class AsyncInputReader:
     async def __aexit__(self, _exc_type: object, cause: BaseException | None, _traceback: object) -> None:
         # The traceback of a failed job may keep this reader alive, so release the iterable.
         self._is_closing, self._items = True, chain()
-        interrupt: BaseException | None = None
+        interrupt_error: BaseException | None = None
         cancel_grace_s = INPUT_CANCEL_GRACE_MS / 1000 if cause is None or isinstance(cause, Exception) else 0
         self._items_needed_event.set()
         while self._task is not None and not self._task.done():
@@ -65,12 +65,12 @@ class AsyncInputReader:
             try:
                 await asyncio.wait([self._task], timeout=cancel_grace_s or None)
             except asyncio.CancelledError as error:
-                interrupt = error
+                interrupt_error = error
             cancel_grace_s = 0
         if isinstance(self._backlog.input_error, KeyboardInterrupt | SystemExit):
-            interrupt = self._backlog.input_error
-        if interrupt is not None:
-            raise interrupt
+            interrupt_error = self._backlog.input_error
+        if interrupt_error is not None:
+            raise interrupt_error
 
     async def read_batch(self) -> list[Job]:
         """Return the next batch, or no jobs at the end of the input."""
@@ -94,8 +94,8 @@ class AsyncInputReader:
         try:
             while backlog.needs_items and not backlog.items:
                 await self._wait_for_wakeup(None)
-            send_at, last_item_count = now_ms() + BATCH_LINGER_MS, 0
-            while backlog.needs_items and last_item_count < len(backlog.items) and now_ms() < send_at:
+            flush_deadline, last_item_count = now_ms() + BATCH_LINGER_MS, 0
+            while backlog.needs_items and last_item_count < len(backlog.items) and now_ms() < flush_deadline:
                 last_item_count = len(backlog.items)
                 await self._wait_for_wakeup(INPUT_IDLE_TIMEOUT_MS)
         finally:
@@ -103,10 +103,10 @@ class AsyncInputReader:
 
     async def _wait_for_wakeup(self, timeout_ms: float | None) -> None:
         loop = asyncio.get_running_loop()
-        self._wakeup = loop.create_future()
+        self._wakeup_future = loop.create_future()
         if timeout_ms is not None:
-            loop.call_later(timeout_ms / 1000, resolve_future, self._wakeup)
-        await self._wakeup
+            loop.call_later(timeout_ms / 1000, resolve_future, self._wakeup_future)
+        await self._wakeup_future
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         _READER_TASKS.discard(task)
@@ -116,7 +116,7 @@ class AsyncInputReader:
             task.get_loop().call_exception_handler({"message": message, "exception": error})
         elif not self._backlog.is_input_exhausted:
             self._backlog.end_input(error)
-        resolve_future(self._wakeup)
+        resolve_future(self._wakeup_future)
 
     async def _run(self, items: AsyncIterable[Any]) -> None:
         try:
@@ -148,6 +148,6 @@ class AsyncInputReader:
                 return
             if backlog.add_job(item):
                 items_needed_event.clear()
-                resolve_future(self._wakeup)
+                resolve_future(self._wakeup_future)
             elif len(backlog.items) == 1:
-                resolve_future(self._wakeup)
+                resolve_future(self._wakeup_future)

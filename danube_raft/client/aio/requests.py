@@ -32,7 +32,7 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
 )
-from danube_raft.wire.client import SESSION, STALE, check_call
+from danube_raft.wire.client import SESSION, STALE, validate_before_sending
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import RangeOp
 
@@ -57,7 +57,7 @@ class AsyncStoreBase:
         if type(timeout_ms) is not int or not 1 <= timeout_ms <= TIMEOUT_MAX_MS:
             raise InvalidArgument(f"timeout_ms must be an integer from 1 to {TIMEOUT_MAX_MS}")
         # Validate the consistency level now, rather than at the first read.
-        check_call("status", (), timeout_ms, consistency)
+        validate_before_sending("status", (), timeout_ms, consistency)
         self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
         self._consistency = consistency
@@ -168,21 +168,21 @@ class AsyncStoreBase:
         replies: list[cluster.PollReply] = []
         addresses = self._endpoints.addresses
         for endpoint_index, address in enumerate(addresses):
-            is_configured = endpoint_index < self._endpoints.configured_count
-            if replies and not is_configured:
+            is_configured_endpoint = endpoint_index < self._endpoints.configured_endpoint_count
+            if replies and not is_configured_endpoint:
                 break
             single_endpoint = Endpoints((address,))
             single_endpoint.connect_timeout_ms = connect_timeout_ms
             # Share the remaining time, so that an unresponsive endpoint cannot use all of it.
-            budget_ms = round((poll_deadline - now_ms()) / (len(addresses) - endpoint_index))
+            time_per_endpoint_ms = round((poll_deadline - now_ms()) / (len(addresses) - endpoint_index))
             with suppress(DanubeRaftError):
-                timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, budget_ms))
+                timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, time_per_endpoint_ms))
                 poll_call = await self._pool.run(
                     single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True
                 )
                 assert poll_call.result is not None
                 # On this host, a discovered member address may lead to a node of another cluster.
-                if is_configured or poll_call.cluster_id == self._pool.session.cluster_id:
+                if is_configured_endpoint or poll_call.cluster_id == self._pool.session.cluster_id:
                     leader_id = LeadershipPollOp.read_result(poll_call.result).leader_id
                     replies.append(
                         cluster.PollReply(

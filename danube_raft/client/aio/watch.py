@@ -45,7 +45,7 @@ class AsyncWatch:
         self._from_revision = from_revision
         self._connection: WatchConnection | None = None
         self._closed = False
-        self._waiter = _LoopWaiter()
+        self._io_driver = _AsyncWatchDriver()
         self._lock = asyncio.Lock()
         pool.register(self)
 
@@ -64,7 +64,7 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._run_connection_steps(WatchConnection.next_event, None)
+        event = await self._run_io_generator(WatchConnection.next_event, None)
         if event is None:
             raise StopAsyncIteration
         return event
@@ -79,7 +79,7 @@ class AsyncWatch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        return await self._run_connection_steps(lambda connection: connection.changes(timeout_ms, up_to), [])
+        return await self._run_io_generator(lambda connection: connection.changes(timeout_ms, up_to), [])
 
     @property
     def revision(self) -> int:
@@ -106,7 +106,7 @@ class AsyncWatch:
         self._closed = True
         if self._connection is not None:
             self._connection.closed = True
-        self._waiter.wake()
+        self._io_driver.wake()
         self._pool.unregister(self)
         # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
@@ -117,13 +117,17 @@ class AsyncWatch:
 
     # ---------------------------------------------------------------- internals
 
-    async def _run_connection_steps(self, make_steps: Callable[[WatchConnection], Steps[T]], result_if_closed: T) -> T:
+    async def _run_io_generator(
+        self, make_io_generator: Callable[[WatchConnection], Steps[T]], result_if_closed: T
+    ) -> T:
         """Run the connection's steps and return their result, or `result_if_closed` for a closed watch."""
         self._pool.check_loop()
         async with self._lock:
             try:
                 connection = await self._ensure_connection()
-                return result_if_closed if connection is None else await self._waiter.run(make_steps(connection))
+                return (
+                    result_if_closed if connection is None else await self._io_driver.run(make_io_generator(connection))
+                )
             finally:
                 if self._closed:
                     self._release_connection()
@@ -149,7 +153,7 @@ def _release_connection(owner: OwnerProcess, connection: WatchConnection) -> Non
         connection.release()
 
 
-class _LoopWaiter:
+class _AsyncWatchDriver:
     """Drives steps and waits in the calling task. After `wake`, it never waits again.
 
     The descriptors of a link are edge-triggered (`Link.descriptors`), so the link's state is checked immediately before
@@ -157,47 +161,47 @@ class _LoopWaiter:
     """
 
     def __init__(self) -> None:
-        self._is_woken = False
+        self._is_interrupted = False
         self._wakeup_future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
         """Interrupt the current wait and all later waits."""
-        self._is_woken = True
+        self._is_interrupted = True
         if self._wakeup_future is not None:
             resolve_future(self._wakeup_future)
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the steps to completion, and return their result or raise their error."""
         try:
-            step = next(steps)
+            io_request = next(steps)
             while True:
-                if isinstance(step, Wait):
-                    await self._wait(step)
-                    step = next(steps)
+                if isinstance(io_request, Wait):
+                    await self._wait(io_request)
+                    io_request = next(steps)
                 else:
-                    step = steps.send(await asyncio.to_thread(step))
+                    io_request = steps.send(await asyncio.to_thread(io_request))
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
             steps.close()
 
-    async def _wait(self, wait_step: Wait) -> None:
-        if wait_step is YIELD_TO_LOOP:
+    async def _wait(self, wait_request: Wait) -> None:
+        if wait_request is YIELD_TO_LOOP:
             await yield_control()
             return
         loop = asyncio.get_running_loop()
-        while not self._is_woken:
-            if wait_step.link is not None and wait_step.link.is_ready(wait_step.flags):
+        while not self._is_interrupted:
+            if wait_request.link is not None and wait_request.link.is_ready(wait_request.flags):
                 return
-            remaining_s = (wait_step.deadline - now_ms()) / 1000
+            remaining_s = (wait_request.deadline - now_ms()) / 1000
             if remaining_s <= 0:
                 # Yield, because the application may poll `changes` in a loop with a timeout of 0.
                 await asyncio.sleep(0)
                 return
             future = self._wakeup_future = loop.create_future()
             timer = loop.call_later(remaining_s, resolve_future, future)
-            descriptors = () if wait_step.link is None else wait_step.link.descriptors()
+            descriptors = () if wait_request.link is None else wait_request.link.descriptors()
             for descriptor in descriptors:
                 loop.add_reader(descriptor, resolve_future, future)
             try:

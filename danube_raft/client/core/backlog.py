@@ -4,7 +4,7 @@
 
 - An item is encoded when it arrives, so the application may then modify or reuse its objects.
 - An item enters `items` before any other code runs, and leaves only after it has been reported. Wherever an exception
-  ends the call, `build_incomplete` therefore accounts for every item that no callback has handled.
+  ends the call, `build_incomplete_error` therefore accounts for every item that no callback has handled.
 - If the input raises an `Exception`, the items before it are still processed, as in a plain loop. Any other exception,
   such as `KeyboardInterrupt`, stops the call before the next batch.
 """
@@ -45,8 +45,8 @@ class Backlog:
         """The job of each item. The last item has none if an exception interrupted its encoding."""
         self._full_batches: deque[list[Job]] = deque()
         self._open_batch: list[Job] = []
-        self._open_batch_keys: set[bytes] = set()
-        self._open_batch_bytes = 0
+        self._current_batch_keys: set[bytes] = set()
+        self._current_batch_bytes = 0
 
     @property
     def needs_items(self) -> bool:
@@ -55,7 +55,7 @@ class Backlog:
 
     def read(self, items: Iterator[Any], limit: int) -> None:
         """Take up to `limit` items, until a batch is full or the input ends."""
-        expected_length = len(self.items) + limit
+        target_item_count = len(self.items) + limit
         try:
             for item in islice(items, limit):
                 # Python runs signal handlers only at a call or a loop, so none runs before the item is stored.
@@ -64,7 +64,7 @@ class Backlog:
                     return
         except Exception as error:  # noqa: BLE001 -- `pop_batch` raises it
             self.end_input(error)
-        if len(self.items) < expected_length:
+        if len(self.items) < target_item_count:
             self.is_input_exhausted = True
 
     def add_job(self, item: Any) -> bool:
@@ -72,13 +72,13 @@ class Backlog:
         job = Job(item, self._prepare_job)
         self._jobs.append(job)
         if job.key is not None:
-            if job.key in self._open_batch_keys:
-                self._close_batch()
-            self._open_batch_keys.add(job.key)
+            if job.key in self._current_batch_keys:
+                self._seal_current_batch()
+            self._current_batch_keys.add(job.key)
         self._open_batch.append(job)
-        self._open_batch_bytes += job.size
-        if len(self._open_batch) >= pipeline.BATCH_ITEMS_MAX or self._open_batch_bytes >= pipeline.BATCH_BYTES_MAX:
-            self._close_batch()
+        self._current_batch_bytes += job.size
+        if len(self._open_batch) >= pipeline.BATCH_ITEMS_MAX or self._current_batch_bytes >= pipeline.BATCH_BYTES_MAX:
+            self._seal_current_batch()
         return bool(self._full_batches)
 
     def end_input(self, error: BaseException | None) -> None:
@@ -91,19 +91,19 @@ class Backlog:
         After the last batch, return no jobs or raise `input_error`.
         """
         if not self._full_batches:
-            self._close_batch()
+            self._seal_current_batch()
         batch, error = self._full_batches.popleft(), self.input_error
         if error is not None and not (batch and isinstance(error, Exception)):
             raise error
         return batch
 
-    def remove_first(self) -> None:
+    def remove_oldest_item(self) -> None:
         """Remove the oldest item, which has been reported."""
         # These statements contain no call, so a signal handler cannot separate them.
         del self.items[0], self._jobs[0]
         self.reported_count += 1
 
-    def build_incomplete(self, cause: BaseException) -> Incomplete:
+    def build_incomplete_error(self, cause: BaseException) -> Incomplete:
         """Return the outcome of every unreported item, after `cause` has stopped the call."""
         failures, results, unsent_items = dict(self.failures), [], []
         for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported_count):
@@ -123,9 +123,9 @@ class Backlog:
         error.__cause__ = cause
         return error
 
-    def _close_batch(self) -> None:
+    def _seal_current_batch(self) -> None:
         # In this order, an interrupt can leave a batch unsent, but cannot cause it to be sent twice.
-        batch, self._open_batch, self._open_batch_keys, self._open_batch_bytes = self._open_batch, [], set(), 0
+        batch, self._open_batch, self._current_batch_keys, self._current_batch_bytes = self._open_batch, [], set(), 0
         self._full_batches.append(batch)
 
 
@@ -140,15 +140,15 @@ class IncompleteReporter:
             raise InvalidArgument("on_incomplete must not be async, because it also runs during cancellation")
         self._backlog = backlog
         self._on_incomplete = on_incomplete
-        self._built_error: Incomplete | None = None
+        self._incomplete_error: Incomplete | None = None
         """The error from `build_error`. A callback may raise the `Incomplete` of another call."""
 
     def build_error(self, cause: DanubeRaftError) -> DanubeRaftError:
         """Return the error to raise after a failed item or an outage: `cause` itself if no item was attempted."""
         if not self._backlog.reported_count:
             return cause
-        self._built_error = self._backlog.build_incomplete(cause)
-        return self._built_error
+        self._incomplete_error = self._backlog.build_incomplete_error(cause)
+        return self._incomplete_error
 
     def __enter__(self) -> Self:
         return self
@@ -156,7 +156,9 @@ class IncompleteReporter:
     def __exit__(self, _exc_type: object, error: BaseException | None, _traceback: object) -> None:
         if error is None:
             return
-        incomplete_error = self._built_error if error is self._built_error else self._backlog.build_incomplete(error)
+        incomplete_error = (
+            self._incomplete_error if error is self._incomplete_error else self._backlog.build_incomplete_error(error)
+        )
         if self._on_incomplete is not None:
             self._on_incomplete(incomplete_error)
         elif error is not incomplete_error and (incomplete_error.failures or incomplete_error.unsent):

@@ -37,7 +37,7 @@ TIMEOUT_MAX_MS = 2**31 - 1
 """The maximum timeout: 24 days, the longest that all relevant system calls accept."""
 ATTEMPT_TIMEOUT_MS = 1_000
 """A request fails over if its endpoint does not respond within this time, or within half of the timeout."""
-RESPONSE_MARGIN_MS = 50
+DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
 BACKOFF_MAX_MS = 500
@@ -92,8 +92,8 @@ class Call:
     """One request and its attempts.
 
     With `single_attempt`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the
-    request to that cluster. For `is_idle`, see `Endpoints.select_first`. With a `claim`, a write uses the claim's
-    reserved serial, and no attempt starts after the claim has become inactive.
+    request to that cluster. For `is_idle`, see `Endpoints.select_initial_index`. With a `claim`, a write uses the
+    claim's reserved serial, and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
@@ -146,7 +146,7 @@ class Call:
         is_idle: bool = False,
         claim: Claim | None = None,
     ) -> None:
-        wire.check_call(op, args, timeout_ms, consistency)
+        wire.validate_before_sending(op, args, timeout_ms, consistency)
         self.result: WireArray | None = None
         """The result fields of the reply."""
         self.revision = 0
@@ -156,7 +156,7 @@ class Call:
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
-        self.is_write = wire.needs_serial(op)
+        self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session = session
         self._endpoints = endpoints
@@ -180,7 +180,9 @@ class Call:
             self._attempt_timeout_ms = max(1, timeout_ms // 2)
         # `members` goes to the node that serves reads, to detect whether that node is partitioned.
         self._endpoint_index = (
-            endpoints.preferred_index if op == "members" else endpoints.select_first(self.is_write, is_idle, now)
+            endpoints.preferred_index
+            if op == "members"
+            else endpoints.select_initial_index(self.is_write, is_idle, now)
         )
         self._leader_endpoint_index = (
             None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
@@ -228,7 +230,7 @@ class Call:
         ):
             raise self._build_final_error()
         self._has_started = True
-        endpoint_index = self._endpoints.next_available(self._endpoint_index, now)
+        endpoint_index = self._endpoints.next_available_index(self._endpoint_index, now)
         if endpoint_index is None:
             self.wait_until = min(self._endpoints.retry_at, self._deadline)
             return None
@@ -285,16 +287,16 @@ class Call:
 
     def receive(self, reply: wire.WireReply, now: float) -> None:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
-        request_id = reply[wire.R_REQUEST_ID]
+        request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id not in self._endpoint_by_request_id or self.result is not None:
             return
         self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
-        if reply[wire.R_STATUS] == wire.STATUS_OK:
-            self._check_cluster_id(reply[wire.R_CLUSTER_ID])
-            self.cluster_id = reply[wire.R_CLUSTER_ID]
-            self.result = reply[wire.R_RESULT :]
-            self.revision = reply[wire.R_REVISION]
-            self.node_id = reply[wire.R_NODE_ID]
+        if reply[wire.REPLY_STATUS] == wire.STATUS_OK:
+            self._check_cluster_id(reply[wire.REPLY_CLUSTER_ID])
+            self.cluster_id = reply[wire.REPLY_CLUSTER_ID]
+            self.result = reply[wire.REPLY_RESULT :]
+            self.revision = reply[wire.REPLY_REVISION]
+            self.node_id = reply[wire.REPLY_NODE_ID]
             endpoint_index = self._endpoint_by_request_id[request_id]
             self._endpoints.record_success(
                 endpoint_index,
@@ -308,7 +310,7 @@ class Call:
             return
         if self._session.token is not None:
             # The next attempt of a `lock` reports the newest revision that the client has seen.
-            self._session.observe(reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
+            self._session.observe(reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         self._on_error_reply(request_id, decode_error(reply), now)
 
     def _check_cluster_id(self, cluster_id: int) -> None:
@@ -339,7 +341,7 @@ class Call:
             args = _parse_lock_args(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
         if self.is_write:
             remaining_ms = min(
-                remaining_ms - min(RESPONSE_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
+                remaining_ms - min(DEADLINE_SAFETY_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
             )
         else:
             remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
@@ -370,7 +372,7 @@ class Call:
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         if isinstance(error, errors.Rejected):
             self._unsettled_request_ids = tuple(
-                [other_id for other_id in self._unsettled_request_ids if other_id != request_id]
+                [other_request_id for other_request_id in self._unsettled_request_ids if other_request_id != request_id]
             )
         elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._deleted_count:
             self._deleted_count = error.details
@@ -395,17 +397,17 @@ class Call:
         if isinstance(error, errors.StaleSerial):
             # All attempts have the same serial, and the nodes have forgotten its result.
             raise error
-        must_retry = self.is_write
+        must_retry_if_uncertain = self.is_write
         if isinstance(error, errors.ClusterIdMismatch):
             self._endpoints.is_cluster_selected = False
-            must_retry = self._has_side_effects
+            must_retry_if_uncertain = self._has_side_effects
         if self._is_node_specific_error(error) and self._node_specific_failovers + 1 < len(self._endpoints.addresses):
             self._node_specific_failovers += 1
             if self._endpoint_index == self._endpoints.leader_index:
                 self._endpoints.leader_index = None
             self._rotate_endpoint()
             self._schedule_retry(now, 0)
-        elif isinstance(error, RETRYABLE_ERRORS) or (must_retry and self._unsettled_request_ids):
+        elif isinstance(error, RETRYABLE_ERRORS) or (must_retry_if_uncertain and self._unsettled_request_ids):
             # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
             self._endpoints.deprioritize(self._endpoint_index)
             self._rotate_endpoint()
@@ -417,7 +419,7 @@ class Call:
             raise error
 
     @property
-    def has_lost_attempt(self) -> bool:
+    def has_unanswered_attempt(self) -> bool:
         """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
         return len(self._unsettled_request_ids) > 1
 
@@ -440,11 +442,11 @@ class Call:
         self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
 
     def _build_final_error(self) -> errors.DanubeRaftError:
-        timeout_phrase = f"within {round(self._deadline - self._started_at)} ms"
+        timeout_text = f"within {round(self._deadline - self._started_at)} ms"
         endpoint_list = ", ".join(self._endpoints.addresses)
         if not self._has_started:
             return errors.Overloaded(
-                f"{self._op} was not sent {timeout_phrase}: this client has too many requests in flight"
+                f"{self._op} was not sent {timeout_text}: this client has too many requests in flight"
             )
         if not self._endpoint_by_request_id and self._auth_failure:
             return errors.Unauthenticated(self._auth_failure)
@@ -454,7 +456,7 @@ class Call:
             dns_failure = describe_dns_failures(self._endpoints.addresses)
             hint = f": {dns_failure}" if dns_failure else hint and f"{hint} of running nodes"
             return errors.NoConnection(
-                f"no connection to {endpoint_list} {timeout_phrase}; the request was not sent{hint}"
+                f"no connection to {endpoint_list} {timeout_text}; the request was not sent{hint}"
             )
         if self._has_side_effects and self._unsettled_request_ids:
             details = {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
@@ -462,12 +464,12 @@ class Call:
             if self._is_awaiting_feature_level():
                 hint = f". The last response was: {self._last_error}"
             return errors.Uncertain(
-                f"no response to {self._op} from {endpoint_list} {timeout_phrase}; it may have been applied{hint}",
+                f"no response to {self._op} from {endpoint_list} {timeout_text}; it may have been applied{hint}",
                 details,
             )
         if self._last_error is not None:
             return self._last_error
-        return errors.Timeout(f"no response to {self._op} from {endpoint_list} {timeout_phrase}{hint}")
+        return errors.Timeout(f"no response to {self._op} from {endpoint_list} {timeout_text}{hint}")
 
 
 def _parse_lock_args(args: WireArray) -> LockOp:
@@ -488,4 +490,4 @@ def uncertain_member_change_error(error: errors.DanubeRaftError) -> errors.Danub
 def decode_error(reply: wire.WireReply) -> errors.DanubeRaftError:
     """The error in a reply whose status is not 0."""
     result = wire.read_error(reply)
-    return errors.from_wire(reply[wire.R_STATUS], str(result.message), result.details)
+    return errors.from_wire(reply[wire.REPLY_STATUS], str(result.message), result.details)

@@ -22,7 +22,7 @@ from danube_raft.client.record import SwapResult
 from danube_raft.client.transaction import Condition, Nested, Outcome, Txn
 from danube_raft.client.value import Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
-from danube_raft.wire.client import check_call
+from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.key_operations import CompareAndSwapOp, RangeOp
 from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS, TxnOp, TxnResult, WireCondition, parse_condition
 
@@ -83,7 +83,7 @@ def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:
         return (yield from _run_txn_once(request))
     if any(step.name not in ("get", "range") for step in txn.else_steps):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
-        check_call(request.op, request.args)
+        validate_before_sending(request.op, request.args)
         return (yield from _run_txn_optimistically(codec, txn, op, conditions))
     while True:
         outcome = yield from _run_txn_once(request)
@@ -130,16 +130,16 @@ def _run_txn_optimistically(
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
     condition that they have not changed.
     """
-    succeeded, guards = True, conditions
+    succeeded, guard_conditions = True, conditions
     for _ in range(OPTIMISTIC_ATTEMPTS_MAX):
-        guarded_op = TxnOp(compare=_encode_conditions(codec, guards), then=op.then if succeeded else op.else_)
+        guarded_op = TxnOp(compare=_encode_conditions(codec, guard_conditions), then=op.then if succeeded else op.else_)
         result: TxnResult
         result, revision = yield build_request(guarded_op, lambda result: result)
         if result.succeeded:
             outcome = txn.outcome(result._replace(succeeded=succeeded), codec)
             outcome.revision = revision
             return outcome
-        succeeded, guards = yield from _evaluate_conditions(codec, conditions, None)
+        succeeded, guard_conditions = yield from _evaluate_conditions(codec, conditions, None)
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
     return (yield from _run_txn_once(operation.txn(codec, txn, op)))
 
@@ -150,10 +150,10 @@ def _evaluate_conditions(
     """Evaluate the conditions locally. Also return byte-level guards with which nodes can verify the result."""
     guards = []
     for condition in conditions:
-        succeeded, guard = yield from _evaluate_condition(codec, condition, revision)
+        succeeded, guard_condition = yield from _evaluate_condition(codec, condition, revision)
         if not succeeded:
-            return False, (guard,)
-        guards.append(guard)
+            return False, (guard_condition,)
+        guards.append(guard_condition)
     return True, tuple(guards)
 
 

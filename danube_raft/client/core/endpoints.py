@@ -42,7 +42,7 @@ class Endpoints:
                 )
         self.addresses = addresses
         """The configured endpoints, followed by those of discovered members."""
-        self.configured_count = len(addresses)
+        self.configured_endpoint_count = len(addresses)
         self.preferred_index = 0
         """Index of the preferred endpoint, which is the one that responded last."""
         self.leader_index: int | None = None
@@ -60,13 +60,13 @@ class Endpoints:
         """How long a connection may take before the request tries the next endpoint."""
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
-        self._next_discovery_at = 0.0
+        self._next_member_discovery_at = 0.0
 
     def is_discovery_due(self, now: float) -> bool:
         """Whether member discovery is due. A new client first waits for a full interval."""
-        is_due = 0 < self._next_discovery_at <= now
-        if is_due or not self._next_discovery_at:
-            self._next_discovery_at = now + MEMBER_DISCOVERY_INTERVAL_MS
+        is_due = 0 < self._next_member_discovery_at <= now
+        if is_due or not self._next_member_discovery_at:
+            self._next_member_discovery_at = now + MEMBER_DISCOVERY_INTERVAL_MS
         return is_due
 
     def add_members(self, addresses: Sequence[str]) -> None:
@@ -74,7 +74,7 @@ class Endpoints:
         known_addresses = list(self.addresses)
         free_indexes = [
             index
-            for index in range(self.configured_count, len(known_addresses))
+            for index in range(self.configured_endpoint_count, len(known_addresses))
             if known_addresses[index] not in addresses
         ]
         for address in addresses:
@@ -99,7 +99,7 @@ class Endpoints:
             )
         return Endpoints(tuple(endpoints))
 
-    def select_first(self, is_write: bool, is_idle: bool, now: float) -> int:
+    def select_initial_index(self, is_write: bool, is_idle: bool, now: float) -> int:
         """Return the index of the endpoint to try first. `is_idle` means no other request in flight, and no watch.
 
         A watch sees a write sooner if both use the same node.
@@ -113,20 +113,20 @@ class Endpoints:
         return self.preferred_index
 
     def record_success(
-        self, index: int, is_leader_shortcut: bool, is_write: bool, latency_ms: float, now: float
+        self, index: int, was_routed_to_leader: bool, is_write: bool, latency_ms: float, now: float
     ) -> None:
         """Record that the endpoint at `index` served a request.
 
-        `is_leader_shortcut` means that it was chosen only because it is the leader.
+        `was_routed_to_leader` means that it was chosen only because it is the leader.
         """
         if is_write:
             self._last_write_latency_ms = latency_ms
-        if not is_leader_shortcut:
+        if not was_routed_to_leader:
             self.preferred_index = index
         elif is_write:
             self._read_from_leader_until = now + READ_FROM_LEADER_WINDOW_MS
 
-    def next_available(self, index: int, now: float) -> int | None:
+    def next_available_index(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""
         if not self._retry_state_by_index:
             return index

@@ -68,7 +68,7 @@ class Keyring:
     """The access keys of one client, as located by `load_keys`. Thread-safe."""
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
-        self._key_arguments = key, key_file
+        self._load_keys_args = key, key_file
         user_keys, self._key_source = run_shielded(load_keys, key, key_file)
         self._user_secret = user_keys[0].secret if user_keys else b""
         """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
@@ -92,7 +92,7 @@ class Keyring:
             if key.secret == self._user_secret
         ]
 
-    def key_for(self, endpoint: str) -> CurveKey | None:
+    def key_for_endpoint(self, endpoint: str) -> CurveKey | None:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
         return self._next_key_by_endpoint.get(endpoint, self._curve_keys[0])
 
@@ -111,7 +111,7 @@ class Keyring:
         if not reason:
             return ""
         with contextlib.suppress(ConfigInvalid):
-            user_keys, _ = load_keys(*self._key_arguments)
+            user_keys, _ = load_keys(*self._load_keys_args)
             self._curve_keys = self._to_curve_keys(user_keys) or self._curve_keys
         keys = self._curve_keys
         self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]

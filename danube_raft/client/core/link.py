@@ -189,7 +189,7 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         self._keyring = keyring
-        self._curve_key = keyring.key_for(endpoint)
+        self._curve_key = keyring.key_for_endpoint(endpoint)
         self._is_resolving = not is_ip_address(endpoint)
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed."""
@@ -200,12 +200,12 @@ class Link:
         if registry is not None:
             registry.add(self)
         try:
-            self._open(context)
+            self._is_open(context)
         except Rejected:
             self.close()
             raise
 
-    def _open(self, context: zmq.Context[Any]) -> None:
+    def _is_open(self, context: zmq.Context[Any]) -> None:
         _configure_dealer(self.socket, context, self._curve_key)
         self.socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MAX_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT_MS)

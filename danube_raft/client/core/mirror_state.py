@@ -119,7 +119,7 @@ class MirrorContents:
         if new_size_bytes > self.max_bytes:
             raise memory_limit_error(self.prefix, self.max_bytes)
 
-        def commit() -> None:
+        def commit_changes() -> None:
             if self.error is None:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
@@ -127,15 +127,15 @@ class MirrorContents:
 
         async for key_batch in _iter_batches(added_keys):
             await self._run_locked(partial(self._add_keys, key_batch))
-        await self._run_locked(commit)
+        await self._run_locked(commit_changes)
         if self.error is not None:
             return []
         async for key_batch in _iter_batches(deleted_keys):
             await self._run_locked(partial(self._remove_keys, key_batch))
         return events
 
-    async def _run_locked(self, update: Callable[[], None]) -> None:
-        while not self.lock.try_run(update, 0):
+    async def _run_locked(self, update_function: Callable[[], None]) -> None:
+        while not self.lock.try_run(update_function, 0):
             await yield_control()
 
     def _add_keys(self, keys: list[str]) -> None:
@@ -157,7 +157,7 @@ class MirrorContents:
         self.lock = ClaimLock()
         self.error = Rejected(FORKED_MESSAGE)
         # Keep the records, because freeing them would copy all the pages shared with the parent process.
-        self._inherited_contents = (self.records, self.keys)
+        self._pre_fork_contents = (self.records, self.keys)
         self.records, self.keys = {}, SortedList()
 
     def raise_if_failed(self) -> None:
@@ -178,7 +178,7 @@ _LIVE_CONTENTS_REFS: set[ref[MirrorContents]] = set()
 """Not a WeakSet, whose callback is Python code in which an interrupt would be lost."""
 
 
-def _after_fork() -> None:
+def _detach_mirrors_after_fork() -> None:
     for reference in list(_LIVE_CONTENTS_REFS):
         if (contents := reference()) is not None:
             contents.detach_after_fork()
@@ -186,7 +186,7 @@ def _after_fork() -> None:
 
 # Windows cannot fork.
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_child=_detach_mirrors_after_fork)
 
 
 def memory_limit_error(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
@@ -231,14 +231,14 @@ class MirrorMapping(Mapping[str, Record]):
         prefix = to_key(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
 
-        def snapshot() -> tuple[list[str], Mapping[Any, Record | None]]:
+        def copy_keys_and_records() -> tuple[list[str], Mapping[Any, Record | None]]:
             contents.raise_if_failed()
             if has_prefix(contents.prefix, prefix):
                 return list(contents.keys), contents.records.copy()
             keys = list(takewhile(lambda key: has_prefix(key, prefix), contents.keys.irange(prefix)))
             return keys, dict(zip(keys, map(contents.records.get, keys), strict=True))
 
-        sorted_keys, records = contents.lock.run(snapshot)
+        sorted_keys, records = contents.lock.run(copy_keys_and_records)
         contents.raise_if_failed()
         # Finish a large copy outside the lock, because the lock blocks updates.
         return {key: record for key in sorted_keys if (record := records.get(key)) is not None}

@@ -20,7 +20,7 @@ from danube_raft.client.core.call import Call
 from danube_raft.client.core.link import Link, now_ms
 from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_REQUEST_ID, unpack_replies
+from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
 
 FRAME_BYTES_MAX = 1 << 20
 FRAME_REQUESTS_MAX = 1_000
@@ -185,7 +185,7 @@ class Multiplexer:
 
     def _deliver_replies(self, body: bytes, now: float) -> None:
         for reply in unpack_replies(body):
-            pending = self._calls_by_request_id.get(reply[R_REQUEST_ID])
+            pending = self._calls_by_request_id.get(reply[REPLY_REQUEST_ID])
             if pending is None:
                 continue
             try:

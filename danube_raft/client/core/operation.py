@@ -41,7 +41,7 @@ from danube_raft.wire.cluster_operations import (
     SnapshotTakeOp,
     SnapshotTakeResult,
 )
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import (
@@ -236,13 +236,13 @@ def lease_list(first_id: int) -> Request[list[LeaseInfo]]:
     """List one page of leases, starting at this ID."""
 
     def convert_row(values: WireArray) -> LeaseInfo:
-        row = read_as(LeaseRow, values)
+        row = as_named_tuple(LeaseRow, values)
         return LeaseInfo(row.lease, row.ttl_ms, row.remaining_ms, row.key_count)
 
     return build_request(LeaseListOp(first=first_id), lambda result: [convert_row(row) for row in result.rows])
 
 
-def next_lease_page_start(first_id: int, page: list[LeaseInfo]) -> int | None:
+def next_lease_page_first_id(first_id: int, page: list[LeaseInfo]) -> int | None:
     """Return the ID at which the next page of leases starts, or None after the last page.
 
     IDs from 2^53 up are listed on separate pages, and so are IDs from 2^63 up, which are negative for etcd clients.
@@ -254,7 +254,7 @@ def next_lease_page_start(first_id: int, page: list[LeaseInfo]) -> int | None:
     )
 
 
-def is_end_of_leases(first_id: int, error: Rejected) -> bool:
+def is_end_of_lease_list(first_id: int, error: Rejected) -> bool:
     """Whether a page was rejected only because the cluster is below feature level 3, and has no such lease IDs."""
     return first_id >= FIRST_NEGATIVE_LEASE_ID and isinstance(error, InvalidArgument | ProtocolVersion)
 
@@ -275,7 +275,7 @@ def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo]
     """List the locks under a prefix."""
 
     def convert(result: LockListResult) -> tuple[list[LockInfo], bool]:
-        rows = [read_as(LockRow, values) for values in result.rows]
+        rows = [as_named_tuple(LockRow, values) for values in result.rows]
         locks = [LockInfo(row.name, Record.of(row.holder, codec), row.remaining_ms, row.waiter_count) for row in rows]
         return locks, result.is_complete
 
@@ -289,13 +289,13 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
     """Read one record, at the current or a past revision."""
     op = GetOp(key=key, revision=revision)
     return Request(
-        op.declaration.name, op.to_wire(), lambda values: decode_record(read_as(GetResult, values).record, codec)
+        op.declaration.name, op.to_wire(), lambda values: decode_record(as_named_tuple(GetResult, values).record, codec)
     )
 
 
-def users_prefix(status: NodeStatus) -> str:
+def user_records_prefix(status: NodeStatus) -> str:
     """Return the key prefix of the user records, which depends on the feature level in the node's status."""
-    return arguments.USERS_PREFIX if status.get("feature_level", 1) > 1 else arguments.USER_COPIES_PREFIX
+    return arguments.USERS_PREFIX if status.get("feature_level", 1) > 1 else arguments.LEGACY_USERS_PREFIX
 
 
 def empty_read() -> Request[None]:
@@ -322,7 +322,7 @@ def get_children(path: str | bytes, revision: int | None) -> Request[ResultPage[
 def get_bulk(prefix: str | bytes, revision: int | None) -> Request[ResultPage[VersionedValue]]:
     """List the key, undecoded value and version of each key under a prefix."""
     op = GetBulkOp(prefix=prefix, revision=revision)
-    return _list_page(op, lambda result: [read_as(VersionedValue, row) for row in result.rows])
+    return _list_page(op, lambda result: [as_named_tuple(VersionedValue, row) for row in result.rows])
 
 
 def _list_page(
@@ -368,7 +368,7 @@ def snapshot_take(index: int) -> Request[tuple[int, SnapshotInfo | None]]:
     def convert(result: SnapshotTakeResult) -> tuple[int, SnapshotInfo | None]:
         if result.snapshot is None:
             return result.requested_index, None
-        row = read_as(SnapshotRow, result.snapshot)
+        row = as_named_tuple(SnapshotRow, result.snapshot)
         return result.requested_index, SnapshotInfo(row.last_index, row.last_term, row.size_bytes, row.sha256)
 
     return build_request(SnapshotTakeOp(index=index), convert)
@@ -401,7 +401,9 @@ def change_members(op: ChangeMembersOp) -> Request[MemberChangeProgress]:
 
 def member_history() -> Request[list[MemberChangeRecord]]:
     """List the recent membership changes."""
-    return build_request(MemberHistoryOp(), lambda result: [read_as(MemberChangeRecord, row) for row in result.rows])
+    return build_request(
+        MemberHistoryOp(), lambda result: [as_named_tuple(MemberChangeRecord, row) for row in result.rows]
+    )
 
 
 def _format_node(node: NodeName | None) -> str:
@@ -434,7 +436,7 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
     return build_request(UserSetOp(name=name, read=read, write=write, admin=admin), lambda result: result.mod_revision)
 
 
-def has_roles(status: NodeStatus) -> bool:
+def supports_roles(status: NodeStatus) -> bool:
     """Whether the feature level in the node's status supports roles and passwords."""
     return status.get("feature_level", 1) >= 3
 
@@ -500,7 +502,7 @@ def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:
     """List roles with their permissions."""
 
     def describe_permission(values: WireArray) -> dict[str, Any]:
-        row = read_as(PermissionRow, values)
+        row = as_named_tuple(PermissionRow, values)
         return {"access": row.access, "key": to_key(row.key), "end": to_key(row.range_end) if row.range_end else None}
 
     return build_request(
@@ -524,7 +526,7 @@ def digest_reports(index: int) -> Request[tuple[int, list[NodeDigest]]]:
     """Read the hashes that a node has collected for an index, or for the latest digest if the index is 0."""
 
     def convert(result: DigestReportsResult) -> tuple[int, list[NodeDigest]]:
-        rows = [read_as(DigestRow, values) for values in result.rows]
+        rows = [as_named_tuple(DigestRow, values) for values in result.rows]
         return result.entry_index, [NodeDigest(row.node_id, row.format, row.sha256) for row in rows]
 
     return build_request(DigestReportsOp(index=index), convert)

@@ -30,7 +30,7 @@ from danube_raft.client.core.operation import Request, estimate_size
 from danube_raft.client.record import MetaOptions
 from danube_raft.client.value import Codec
 from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
-from danube_raft.wire.client import needs_serial
+from danube_raft.wire.client import needs_deduplication_serial
 
 BATCH_ITEMS_MAX = 10_000
 BATCH_BYTES_MAX = 16 << 20
@@ -42,7 +42,7 @@ WINDOW_BYTES_MAX = 4 << 20
 SLOW_RESPONSE_MS = 400
 """The window grows by one with each faster response, and shrinks by one with each slower response, down to its minimum.
 Otherwise requests would queue in a slow cluster until they are retried, which adds to its load."""
-JOB_STARTS_PER_ADVANCE_MAX = 256
+JOBS_PER_WINDOW_REFILL_MAX = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
 RESPONSE_SIZE_DECAY_FACTOR = 0.99
 """With each response, the expected size of responses shrinks by this factor, unless the response is larger."""
@@ -149,8 +149,8 @@ class Pipeline(Generic[PermitsT]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
     The driver calls `advance` while `is_running`. In between it waits for a permit if `is_waiting_for_permit`, and for
-    a call to complete if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim
-    ends.
+    a call to complete if `must_wait_for_reply`. A task always ends with `cancel`. A thread needs no cleanup, because
+    its claim ends.
     """
 
     def __init__(
@@ -170,7 +170,7 @@ class Pipeline(Generic[PermitsT]):
         """Whether the next write lacks a permit, and no call of this pipeline can free one."""
         self.has_timed_out = False
         """Whether a job has used up its retries. No further job starts until the store resets this."""
-        self.has_stopped = False
+        self.has_stopped_on_error = False
         """Whether a job has failed, and `stops_at_error` keeps all further jobs from starting."""
         self.wake: Callable[[], object] = lambda: None
         """Called when a call completes and no other completed call is waiting for `advance`."""
@@ -178,7 +178,7 @@ class Pipeline(Generic[PermitsT]):
         self._stops_at_error = stops_at_error
         self._can_start_more_jobs = False
         self._started_jobs: list[Job] = []
-        self._continuing_jobs: deque[Job] = deque()
+        self._jobs_with_next_request: deque[Job] = deque()
         """Started jobs whose next request waits for the window."""
         self._in_flight: dict[PendingCall, Job] = {}
         self._completed_calls: list[PendingCall] = []
@@ -192,7 +192,7 @@ class Pipeline(Generic[PermitsT]):
         return bool(self._in_flight or self._next_job_queue())
 
     @property
-    def must_wait(self) -> bool:
+    def must_wait_for_reply(self) -> bool:
         """Whether `advance` has nothing to do until a call completes."""
         return bool(self._in_flight) and not self._completed_calls and not self._can_start_more_jobs
 
@@ -212,12 +212,12 @@ class Pipeline(Generic[PermitsT]):
         now = now_ms()
         self._process_completed_calls(now)
         self.is_waiting_for_permit = self._can_start_more_jobs = False
-        for _ in range(JOB_STARTS_PER_ADVANCE_MAX):
+        for _ in range(JOBS_PER_WINDOW_REFILL_MAX):
             queue = self._next_job_queue()
             if not queue or self._is_window_full():
                 return
             job = queue[0]
-            if job.error is None and needs_serial(job.request.op) and not self.permits.try_acquire():
+            if job.error is None and needs_deduplication_serial(job.request.op) and not self.permits.try_acquire():
                 self.is_waiting_for_permit = not self._in_flight
                 return
             self._start_job(multiplexer, self._pop_job(queue), now)
@@ -241,12 +241,12 @@ class Pipeline(Generic[PermitsT]):
     def _next_job_queue(self) -> deque[Job]:
         """The queue from which the next request starts."""
         if (
-            self._continuing_jobs
-            or self.has_stopped
+            self._jobs_with_next_request
+            or self.has_stopped_on_error
             or self.has_timed_out
             or self._unreported_result_bytes >= BATCH_BYTES_MAX
         ):
-            return self._continuing_jobs
+            return self._jobs_with_next_request
         return self.queued_jobs
 
     def _pop_job(self, queue: deque[Job]) -> Job:
@@ -274,7 +274,7 @@ class Pipeline(Generic[PermitsT]):
                 raise comparison.contention_error(self.timeout_ms)
             pending_call = PendingCall(self._new_call(job.request, now, remaining_ms), self._on_call_done)
         except DanubeRaftError as error:
-            self.permits.release(needs_serial(job.request.op))
+            self.permits.release(needs_deduplication_serial(job.request.op))
             self._fail_job(job, error)
             return
         self._in_flight[pending_call] = job
@@ -288,12 +288,12 @@ class Pipeline(Generic[PermitsT]):
 
     def _process_completed_calls(self, now: float) -> None:
         completed_calls, self._completed_calls = self._completed_calls, []
-        slow_if_started_before = now - min(SLOW_RESPONSE_MS, self.timeout_ms / 4)
+        slow_request_cutoff_time = now - min(SLOW_RESPONSE_MS, self.timeout_ms / 4)
         for pending_call in completed_calls:
             job, call = self._in_flight.pop(pending_call), pending_call.call
             self.permits.release(call.close())
             self._in_flight_request_bytes -= job.size
-            self._window_size += -1 if job.deadline - self.timeout_ms < slow_if_started_before else 1
+            self._window_size += -1 if job.deadline - self.timeout_ms < slow_request_cutoff_time else 1
             response_bytes = estimate_size(call.result or ())
             self._unreported_result_bytes += response_bytes
             self._expected_response_bytes = max(
@@ -301,7 +301,7 @@ class Pipeline(Generic[PermitsT]):
             )
             try:
                 if job.handle_outcome(call, pending_call.error):
-                    self._continuing_jobs.append(job)
+                    self._jobs_with_next_request.append(job)
                 else:
                     job.has_succeeded = True
             except DanubeRaftError as error:
@@ -310,5 +310,5 @@ class Pipeline(Generic[PermitsT]):
 
     def _fail_job(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
-        self.has_stopped = self._stops_at_error
+        self.has_stopped_on_error = self._stops_at_error
         self.has_timed_out |= isinstance(error, (*RETRYABLE_ERRORS, NoConnection))

@@ -103,26 +103,26 @@ class ClientSession:
         return next(self._request_id_counter)
 
     @property
-    def can_write(self) -> bool:
+    def has_free_serial(self) -> bool:
         """Whether the session has a free serial for another write."""
         return self._next_serial - self.low_water < limits.SESSION_SERIAL_WINDOW
 
-    def is_in_window(self, serial: int) -> bool:
+    def is_in_serial_window(self, serial: int) -> bool:
         """Whether nodes accept the serial, given the oldest write that is still in flight."""
         if self.low_water < serial:
             self.advance_low_water()
         return serial - self.low_water < limits.SESSION_SERIAL_WINDOW
 
     def allocate_serial(self, claim: Claim | None) -> int:
-        """Put the next serial in flight. It must not be sent before `is_in_window` returns True."""
+        """Put the next serial in flight. It must not be sent before `is_in_serial_window` returns True."""
         with self._atomic_section:
             self._in_flight_serials[serial := self._next_serial], self._next_serial = claim, self._next_serial + 1
         return serial
 
     def begin_write(self, claim: Claim | None = None) -> int:
-        """Return the serial for a write: the claim's reserved serial, or else a new one, which requires `can_write`."""
+        """Return the claim's reserved serial for a write, or else a new serial, which requires `has_free_serial`."""
         if claim is None:
-            assert self.can_write
+            assert self.has_free_serial
             return self.allocate_serial(None)
         serial, claim.serial = claim.serial, 0
         assert serial

@@ -57,10 +57,11 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
     outcome_queue: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
     try:
         _thread.start_new_thread(
-            _run_as_shielded, (contextvars.copy_context().run, (_run_and_queue_outcome, function, args, outcome_queue))
+            _run_in_shielded_thread,
+            (contextvars.copy_context().run, (_run_and_queue_outcome, function, args, outcome_queue)),
         )
     except RuntimeError as failure:
-        if _is_interrupt(failure):
+        if _is_from_signal_handler(failure):
             raise
     else:
         result: T
@@ -71,12 +72,12 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
     return function(*args)
 
 
-def _is_interrupt(error: RuntimeError) -> bool:
+def _is_from_signal_handler(error: RuntimeError) -> bool:
     """Whether an error from starting a thread comes from Python code, which can only be a signal handler."""
     return error.__traceback__ is not None and error.__traceback__.tb_next is not None
 
 
-def _run_as_shielded(function: Callable[..., object], args: tuple[object, ...]) -> None:
+def _run_in_shielded_thread(function: Callable[..., object], args: tuple[object, ...]) -> None:
     _shielded_thread_ids.add(threading.get_ident())
     try:
         function(*args)
@@ -99,17 +100,17 @@ def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object
     The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a
     weak reference, it therefore takes effect before any signal handler can run.
     """
-    return partial(next, starmap(_thread.start_new_thread, [(_run_as_shielded, (function, ()))]))
+    return partial(next, starmap(_thread.start_new_thread, [(_run_in_shielded_thread, (function, ()))]))
 
 
 def clean_up_without_thread(failure: RuntimeError, cleanup: Callable[[], object]) -> None:
     """Handle the exception of a trigger: run `cleanup` in the calling thread if no thread could start."""
-    if _is_interrupt(failure):
+    if _is_from_signal_handler(failure):
         raise failure
     cleanup()
 
 
-def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
+def run_with_cleanup_on_error(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
     """Return `function()`. If it raises any exception, start `cleanup` in a thread."""
     start_cleanup, has_returned = prepare_cleanup(cleanup), False
     try:
@@ -147,7 +148,7 @@ class ThreadFinalizer:
         self._function()
 
 
-def release_in_thread(owner: object, resource: object) -> None:
+def release_in_thread_after_gc(owner: object, resource: object) -> None:
     """Keep `resource` alive as long as `owner`, then drop it in a thread, because its finalizers run Python code."""
     ThreadFinalizer(owner, partial(id, resource))
 

@@ -48,13 +48,13 @@ class WatchConnection:
         """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
         """The events that are decoded but not yet returned."""
-        self._events_since_yield = 0
+        self._events_since_loop_yield = 0
         """The number of events decoded since the last yield."""
 
     @property
     def connected(self) -> bool:
         """Whether a node is currently serving the watch."""
-        return self._protocol.is_served and not self.closed
+        return self._protocol.has_node_replied and not self.closed
 
     def next_event(self) -> Steps[Event | None]:
         """Return the next event, or None if the watch is closed."""
@@ -90,16 +90,16 @@ class WatchConnection:
 
         This stops before a revision that carries credit, so reading ahead does not let the node send more.
         """
-        protocol, event_budget = self._protocol, ITEMS_PER_YIELD
+        protocol, remaining_event_limit = self._protocol, ITEMS_PER_YIELD
         revisions: list[list[Event]] = []
         while (
             protocol.ready_revisions
             and not protocol.ready_revisions[0].credit
-            and len(protocol.ready_revisions[0].raw_events) <= event_budget
+            and len(protocol.ready_revisions[0].raw_events) <= remaining_event_limit
         ):
             self.revision, raw_events, _ = protocol.pop_revision()
             revisions.append([Event.of(fields, protocol.codec) for fields in raw_events])
-            event_budget -= len(raw_events)
+            remaining_event_limit -= len(raw_events)
         return revisions
 
     def send_due_requests(self) -> bool:
@@ -129,11 +129,11 @@ class WatchConnection:
 
     def _decode_batch(self) -> Steps[None]:
         """Decode the next batch of the current revision. The events survive cancellation."""
-        if self._events_since_yield >= ITEMS_PER_YIELD:
-            self._events_since_yield = 0
+        if self._events_since_loop_yield >= ITEMS_PER_YIELD:
+            self._events_since_loop_yield = 0
             yield YIELD_TO_LOOP
         event_count = 0 if self.closed else min(ITEMS_PER_YIELD, len(self._raw_events))
-        self._events_since_yield += event_count
+        self._events_since_loop_yield += event_count
         for _ in range(event_count):
             self._events.append(Event.of(self._raw_events[0], self._protocol.codec))
             self._raw_events.popleft()
@@ -159,7 +159,7 @@ class WatchConnection:
             if up_to is not None:
                 if self.revision >= up_to:
                     break
-                protocol.expedite_probe()
+                protocol.expedite_progress_request()
             if self._link is None or not protocol.connected:
                 yield from self._connect(deadline)
                 if deadline is not None and protocol.connected:
@@ -167,7 +167,7 @@ class WatchConnection:
                     effective_deadline = max(deadline, now_ms() + CONNECT_TIMEOUT_MS)
             else:
                 yield from self._poll_link(self._link, effective_deadline)
-                if protocol.is_served or not protocol.connected:
+                if protocol.has_node_replied or not protocol.connected:
                     effective_deadline = deadline
 
     def _connect(self, deadline: float | None) -> Steps[None]:
@@ -217,10 +217,10 @@ class WatchConnection:
             body = link.receive()
             if body is None:
                 return
-            uncredited_bytes = len(body)
+            unaccounted_frame_bytes = len(body)
             try:
                 for reply in unpack_replies(body):
-                    uncredited_bytes = protocol.receive(reply, uncredited_bytes, now_ms())
+                    unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())
             if not protocol.ready_revisions:

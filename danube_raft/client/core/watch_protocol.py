@@ -27,7 +27,7 @@ from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, Watc
 
 PROBE_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
-FAST_PROBE_INTERVAL_MS = 20
+FAST_PROGRESS_POLL_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
 PROBE_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
@@ -91,7 +91,7 @@ class WatchOptions(NamedTuple):
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
         options = WatchOptions(tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
         op = options.to_operation(1 if from_revision is None else from_revision)
-        wire.check_call(op.declaration.name, op.to_wire())
+        wire.validate_before_sending(op.declaration.name, op.to_wire())
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")
         return options
@@ -128,7 +128,7 @@ class WatchProtocol:
         self.error: errors.DanubeRaftError | None = None
         self.next_revision = from_revision
         self.connected = False
-        self.is_served = False
+        self.has_node_replied = False
         """Whether the node has replied since the watch connected."""
         self.retry_at = now
         self.codec = codec
@@ -142,10 +142,10 @@ class WatchProtocol:
         """The number of authentication failures since that reply."""
         self._watch_id = 0
         self._control_request_ids: deque[int] = deque(maxlen=8)
-        self._partial_events: dict[str | bytes, WireEvent] = {}
+        self._incomplete_revision_events: dict[str | bytes, WireEvent] = {}
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
-        self._unsent_credit_bytes = 0
+        self._unacked_consumed_bytes = 0
         self._next_probe_at = self._last_probe_at = now
         self._reply_deadline = now
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
@@ -156,15 +156,15 @@ class WatchProtocol:
         """The request for all events from `next_revision` on, for a node that is connected."""
         self._watch_id = self._session.next_request_id()
         self._control_request_ids.clear()
-        self._partial_events = {}
-        self._unsent_credit_bytes = 0
+        self._incomplete_revision_events = {}
+        self._unacked_consumed_bytes = 0
         self.connected = True
         self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
         return (
             wire.pack_operation(self._options.to_operation(self.next_revision), self._watch_id)
-            + self._build_progress_probe()
+            + self._build_progress_request()
         )
 
     def due_requests(self, now: float) -> bytes | None:
@@ -172,14 +172,14 @@ class WatchProtocol:
         if now >= self._next_probe_at:
             self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
             self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
-            return self._build_credit_request() + self._build_progress_probe()
-        if self._unsent_credit_bytes >= self._options.credit_bytes // 2:
-            return self._build_credit_request()
+            return self._build_flow_control_request() + self._build_progress_request()
+        if self._unacked_consumed_bytes >= self._options.credit_bytes // 2:
+            return self._build_flow_control_request()
         return None
 
-    def expedite_probe(self) -> None:
+    def expedite_progress_request(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
-        self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROBE_INTERVAL_MS)
+        self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROGRESS_POLL_INTERVAL_MS)
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
@@ -191,7 +191,7 @@ class WatchProtocol:
         `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all
         endpoints.
         """
-        self.connected = self.is_served = False
+        self.connected = self.has_node_replied = False
         self._disconnect_count += 1
         self._auth_failure_count += bool(auth_failure)
         if auth_failure and self._auth_failure_count >= AUTH_FAILURES_MAX * self._endpoint_count:
@@ -201,7 +201,7 @@ class WatchProtocol:
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
-        self.connected = self.is_served = False
+        self.connected = self.has_node_replied = False
         self.ready_revisions.clear()
         self.next_revision = revision + 1
 
@@ -220,24 +220,24 @@ class WatchProtocol:
 
         Only events use credit. They count for the whole body, together with the replies before them.
         """
-        request_id = reply[wire.R_REQUEST_ID]
+        request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id != self._watch_id and request_id not in self._control_request_ids:
             return size_bytes
-        cluster_id = reply[wire.R_CLUSTER_ID]
+        cluster_id = reply[wire.REPLY_CLUSTER_ID]
         if self._cluster_id and cluster_id != self._cluster_id:
             self._on_wrong_cluster(cluster_id, now)
             return size_bytes
-        if reply[wire.R_STATUS] != wire.STATUS_OK:
+        if reply[wire.REPLY_STATUS] != wire.STATUS_OK:
             self._on_error_reply(request_id, decode_error(reply), now)
             return size_bytes
         self._disconnect_count = self._auth_failure_count = 0
-        self.is_served = self.connected
+        self.has_node_replied = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_probe_at, now) + PROBE_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
         self._cluster_id = cluster_id
-        frame = wire.read_watch_frame(reply[wire.R_RESULT :])
+        frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         if isinstance(frame, wire.EventsFrame):
             self._on_events(frame, size_bytes)
             return 0
@@ -249,21 +249,21 @@ class WatchProtocol:
 
     def pop_revision(self) -> WatchedRevision:
         """Remove and return the next complete revision. `ready_revisions` must not be empty."""
-        watched_revision = self.ready_revisions.popleft()
-        self._unsent_credit_bytes += watched_revision.credit
-        return watched_revision
+        revision_events = self.ready_revisions.popleft()
+        self._unacked_consumed_bytes += revision_events.credit
+        return revision_events
 
     # ---------------------------------------------------------------- internals
 
-    def _build_progress_probe(self) -> bytes:
+    def _build_progress_request(self) -> bytes:
         request_id = self._session.next_request_id()
         self._control_request_ids.append(request_id)
         return wire.pack_operation(WatchProgressOp(watch=self._watch_id), request_id)
 
-    def _build_credit_request(self) -> bytes:
-        request_id, credit_bytes = self._session.next_request_id(), self._unsent_credit_bytes
+    def _build_flow_control_request(self) -> bytes:
+        request_id, credit_bytes = self._session.next_request_id(), self._unacked_consumed_bytes
         self._control_request_ids.append(request_id)
-        self._unsent_credit_bytes = 0
+        self._unacked_consumed_bytes = 0
         return wire.pack_operation(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
 
     def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
@@ -286,7 +286,7 @@ class WatchProtocol:
             self.error = error
 
     def _on_events(self, frame: wire.EventsFrame, size_bytes: int) -> None:
-        old_ready_count = len(self.ready_revisions)
+        old_ready_revision_count = len(self.ready_revisions)
         for event in frame.events:
             record = event[EVENT_RECORD]
             key, revision = record[KEY], record[MOD_REVISION]
@@ -296,22 +296,22 @@ class WatchProtocol:
                 self._complete_revision()
                 self._partial_revision = revision
             # A key changes only once in a revision. So a second event of a key is a duplicate.
-            self._partial_events[key] = event
+            self._incomplete_revision_events[key] = event
         if not frame.has_more:
             self._complete_revision()
         self._advance_past_revision(frame.revision - 1 if frame.has_more else frame.revision)
-        if len(self.ready_revisions) > old_ready_count and not frame.has_more:
+        if len(self.ready_revisions) > old_ready_revision_count and not frame.has_more:
             self.ready_revisions[-1] = self.ready_revisions[-1]._replace(credit=size_bytes)
         else:
             # The caller cannot consume a partial revision, so return the credit now, or the node could not send the
             # rest.
-            self._unsent_credit_bytes += size_bytes
+            self._unacked_consumed_bytes += size_bytes
 
     def _complete_revision(self) -> None:
-        if self._partial_events:
-            raw_events = list(self._partial_events.values())
+        if self._incomplete_revision_events:
+            raw_events = list(self._incomplete_revision_events.values())
             self.ready_revisions.append(WatchedRevision(self._partial_revision, raw_events, 0))
-            self._partial_events = {}
+            self._incomplete_revision_events = {}
 
     def _advance_past_revision(self, revision: int) -> None:
         if revision >= self.next_revision:

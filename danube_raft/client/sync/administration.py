@@ -242,9 +242,9 @@ class Administration(StoreBase):
         call = self._call(request, None, None, min(timeout_ms, self._timeout_ms))
         assert call.result is not None
         response = request.decode(call.result)
-        may_have_started = call.has_lost_attempt
+        change_may_have_started = call.has_unanswered_attempt
         while not response["done"]:
-            may_have_started |= response["node_id"] != 0
+            change_may_have_started |= response["node_id"] != 0
             if progress is not None:
                 progress(response)
             sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
@@ -257,15 +257,15 @@ class Administration(StoreBase):
                 call = self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
             except (NoConnection, NoLeader, ClusterIdMismatch, Uncertain) as error:
                 # The leader may change during the wait. A node that has started to join continues with the next leader.
-                may_have_started |= isinstance(error, Uncertain)
+                change_may_have_started |= isinstance(error, Uncertain)
             except Rejected as error:
-                if not may_have_started:
+                if not change_may_have_started:
                     raise
                 raise uncertain_member_change_error(error) from None
             else:
                 assert call.result is not None
                 response = request.decode(call.result)
-                may_have_started |= call.has_lost_attempt
+                change_may_have_started |= call.has_unanswered_attempt
         return response
 
     # ---------------------------------------------------------------- users
@@ -281,10 +281,10 @@ class Administration(StoreBase):
             `roles` and `has_password` are present only for users that have them.
         """
         status = self.status()
-        if operation.has_roles(status):
+        if operation.supports_roles(status):
             with suppress(PermissionDenied):
                 return self._send(operation.user_list(name))
-        prefix = operation.users_prefix(status)
+        prefix = operation.user_records_prefix(status)
         records = self._list_records(RangeOp(prefix=prefix), None)
         users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
         return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
@@ -379,7 +379,7 @@ class Administration(StoreBase):
             The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
             `grant_permission` accepts.
         """
-        return self._send(operation.role_list(role)) if operation.has_roles(self.status()) else {}
+        return self._send(operation.role_list(role)) if operation.supports_roles(self.status()) else {}
 
     def add_role(self, role: str) -> None:
         """Create a role without permissions.

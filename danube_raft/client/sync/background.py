@@ -39,8 +39,8 @@ from danube_raft.client.core.shield import (
     ThreadFinalizer,
     can_wait_for_thread,
     join_thread,
-    run_or_clean_up,
     run_shielded,
+    run_with_cleanup_on_error,
 )
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import StoreBase
@@ -175,7 +175,7 @@ class BackgroundThread:
             return job.outcome.get(timeout=timeout_s)
 
         try:
-            result, failure = run_or_clean_up(submit_and_wait, partial(self._call_soon, job.cancel))
+            result, failure = run_with_cleanup_on_error(submit_and_wait, partial(self._call_soon, job.cancel))
         except queue.Empty:
             error = Timeout("timed out because the background thread was busy")
             get_callback_timer(self._loop).annotate_error(error, started_at)
@@ -217,14 +217,14 @@ class BackgroundThread:
         """Close the asyncio client and stop the thread. In a forked process, this does nothing."""
         if self.owner.is_forked or sys.is_finalizing():
             return
-        run_shielded(self._request_stop)
+        run_shielded(self._signal_thread_to_stop)
         join_thread(self._thread)
 
     @property
     def _is_current_thread(self) -> bool:
         return threading.get_ident() == self._thread.ident and not self._loop.is_closed()
 
-    def _request_stop(self) -> None:
+    def _signal_thread_to_stop(self) -> None:
         self._stopped = True
         self._finalizer.cancel()
         self._call_soon(self._stop_event.set)
@@ -244,15 +244,15 @@ class BackgroundThread:
 
     def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            serve_task = runner.get_loop().create_task(self._serve())
-            while not serve_task.done():
+            main_task = runner.get_loop().create_task(self._run_until_stopped())
+            while not main_task.done():
                 # A listener that calls sys.exit must not stop the renewal of other locks.
                 with suppress(SystemExit):
-                    self._loop.run_until_complete(serve_task)
+                    self._loop.run_until_complete(main_task)
         for job in list(self._pending_jobs):
             job.complete(None)
 
-    async def _serve(self) -> None:
+    async def _run_until_stopped(self) -> None:
         try:
             await self._stop_event.wait()
         finally:

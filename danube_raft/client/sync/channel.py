@@ -70,17 +70,17 @@ class Channel:
 
     def run(self, call: Call, max_links: int = 1) -> None:
         """Drive the call to completion, or raise its error. Afterwards, at most `max_links` connections stay open."""
-        self._begin_use()
+        self._mark_in_use()
         try:
-            self._drive_call(call)
+            self._run_call_to_completion(call)
         except DanubeRaftError:
-            self._end_use(max_links)
+            self._mark_idle_and_trim_links(max_links)
             raise
-        self._end_use(max_links)
+        self._mark_idle_and_trim_links(max_links)
 
     def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
         """Drive a pipeline until it has results to report."""
-        self._begin_use()
+        self._mark_in_use()
         for link in list(self._links.values()):
             if link.is_lost:
                 self._close_link(link.endpoint)
@@ -89,15 +89,15 @@ class Channel:
             pipeline.advance(multiplexer)
             if pipeline.is_waiting_for_permit:
                 pipeline.resume_after_permit_wait(multiplexer, pipeline.permits.acquire(pipeline.timeout_ms))
-            self.exchange(multiplexer, pipeline.must_wait)
-        self._end_use(1)
+            self.exchange(multiplexer, pipeline.must_wait_for_reply)
+        self._mark_idle_and_trim_links(1)
 
-    def _begin_use(self) -> None:
+    def _mark_in_use(self) -> None:
         if self._needs_reset:
             self.close()
         self._needs_reset = True
 
-    def _end_use(self, max_links: int) -> None:
+    def _mark_idle_and_trim_links(self, max_links: int) -> None:
         """Keep the connections that were opened or returned a result most recently.
 
         With a connection to every node, a hundred threads would exhaust the process's file descriptors.
@@ -117,7 +117,7 @@ class Channel:
         With `should_wait`, first block until a link or `wake_fd` is ready, or a call is due. Returns whether `wake_fd`
         was readable.
         """
-        is_woken = False
+        is_wake_fd_readable = False
         if should_wait:
             poller = new_poller()
             if self._wake_fd is not None:
@@ -127,7 +127,7 @@ class Channel:
                 poller.register(link.monitor, zmq.POLLIN)
             remaining_ms = poll_timeout_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:
-                is_woken = self._wake_fd in dict(poller.poll(remaining_ms))
+                is_wake_fd_readable = self._wake_fd in dict(poller.poll(remaining_ms))
             else:
                 sleep_ms(remaining_ms)
         now = now_ms()
@@ -141,9 +141,9 @@ class Channel:
                     multiplexer.park(link.endpoint), run_shielded(diagnose_handshake) if diagnose_handshake else ""
                 )
         multiplexer.expire(now)
-        return is_woken
+        return is_wake_fd_readable
 
-    def _drive_call(self, call: Call) -> None:
+    def _run_call_to_completion(self, call: Call) -> None:
         while call.result is None:
             attempt = call.next_attempt(now_ms())
             if attempt is not None:

@@ -26,7 +26,7 @@ from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_M
 from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_or_clean_up, run_shielded
+from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_shielded, run_with_cleanup_on_error
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.wake_pipe import WakePipe
@@ -64,7 +64,7 @@ class LeadershipHandle(LeaderView):
         """One queue for each thread that is waiting for a change."""
         self._polling_thread = _PollingThread(ref(self), self._owner_process, keyring, pool)
         self._finalizer = ThreadFinalizer(self, self._polling_thread.close)
-        run_or_clean_up(partial(run_shielded, self._polling_thread.start), self._polling_thread.close)
+        run_with_cleanup_on_error(partial(run_shielded, self._polling_thread.start), self._polling_thread.close)
 
     def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
         """Wait for the leadership state to change.

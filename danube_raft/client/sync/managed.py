@@ -12,8 +12,8 @@ from danube_raft.client.core.shield import (
     ThreadFinalizer,
     clean_up_without_thread,
     prepare_cleanup,
-    run_or_clean_up,
     run_shielded,
+    run_with_cleanup_on_error,
 )
 from danube_raft.client.state import Listener, State
 from danube_raft.client.sync.requests import StoreBase
@@ -44,8 +44,10 @@ class ManagedResource:
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
         self._background_thread = _get_background_thread(store)
         self._async_resource = create_inner(self._background_thread.store)
-        self._close_soon = partial(self._background_thread.run_cleanup, self._async_resource.aclose, should_wait=False)
-        self._finalizer = None if keep_open else ThreadFinalizer(self, self._close_soon)
+        self._schedule_close = partial(
+            self._background_thread.run_cleanup, self._async_resource.aclose, should_wait=False
+        )
+        self._finalizer = None if keep_open else ThreadFinalizer(self, self._schedule_close)
 
     @property
     def state(self) -> State:
@@ -71,7 +73,7 @@ class ManagedResource:
             Timeout: A lock was not acquired within its `wait_ms`.
             Rejected: The object has been opened before.
         """
-        start_cleanup = prepare_cleanup(self._close_soon)
+        start_cleanup = prepare_cleanup(self._schedule_close)
         try:
             self._background_thread.run(self._async_resource.open)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
@@ -82,12 +84,14 @@ class ManagedResource:
             try:
                 start_cleanup(None)
             except RuntimeError as failure:
-                clean_up_without_thread(failure, self._close_soon)
+                clean_up_without_thread(failure, self._schedule_close)
             raise
 
     def close(self) -> None:
         """Close the object and stop its background work."""
-        run_or_clean_up(partial(self._background_thread.run_cleanup, self._async_resource.aclose), self._close_soon)
+        run_with_cleanup_on_error(
+            partial(self._background_thread.run_cleanup, self._async_resource.aclose), self._schedule_close
+        )
         self._cancel_finalizer()
 
     def __enter__(self) -> Self:
@@ -113,8 +117,12 @@ class ManagedResource:
 
 def _get_background_thread(store: StoreBase) -> BackgroundThread:
     """Return the background thread of a client, starting it if necessary."""
-    background = store._pool.background  # noqa: SLF001 -- internal to the client
-    return run_shielded(_start_background_thread, store) if background is None else cast("BackgroundThread", background)
+    background_thread = store._pool.background  # noqa: SLF001 -- internal to the client
+    return (
+        run_shielded(_start_background_thread, store)
+        if background_thread is None
+        else cast("BackgroundThread", background_thread)
+    )
 
 
 def _start_background_thread(store: StoreBase) -> BackgroundThread:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from danube_raft.client.core.mirror_state import MirrorMapping
-from danube_raft.client.core.shield import release_in_thread
+from danube_raft.client.core.shield import release_in_thread_after_gc
 from danube_raft.client.record import Event
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
@@ -21,7 +21,7 @@ class Connection(ManagedResource):
 
     def __init__(self, store: StoreBase) -> None:
         super().__init__(store, lambda background: background.connection(), keep_open=False)
-        release_in_thread(self, self._async_resource)
+        release_in_thread_after_gc(self, self._async_resource)
 
 
 class Mirror(ManagedResource, MirrorMapping):
@@ -53,7 +53,7 @@ class Mirror(ManagedResource, MirrorMapping):
             lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes),
             keep_open=on_change is not None,
         )
-        release_in_thread(self, self._async_resource)
+        release_in_thread_after_gc(self, self._async_resource)
         MirrorMapping.__init__(self, self._async_resource.contents)
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:

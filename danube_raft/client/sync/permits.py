@@ -13,7 +13,7 @@ from danube_raft.client.core.claim import Claim, list_first_claims
 from danube_raft.client.core.claim_lock import WaitQueue
 from danube_raft.client.core.session import ClientSession
 
-ACQUISITIONS_PER_PRUNE = 64
+PRUNE_EVERY_N_ACQUIRES = 64
 """A semaphore looks for inactive claims after this many concurrent acquisitions, even if it has free permits."""
 
 
@@ -30,7 +30,7 @@ class ClaimSemaphore:
     def acquire(self, claim: Claim, timeout_ms: float) -> bool:
         """Take a permit. Returns False on timeout. Call `release` in both cases."""
         self.claims[claim] = None
-        if len(self.claims) > 1 and not next(self._acquisition_counter) % ACQUISITIONS_PER_PRUNE:
+        if len(self.claims) > 1 and not next(self._acquisition_counter) % PRUNE_EVERY_N_ACQUIRES:
             self.prune()
         return len(self.claims) <= self._limit or self._waiters.wait(
             claim, partial(self._has_permit, claim), timeout_ms
@@ -71,14 +71,14 @@ class WritePermits:
 
     def try_acquire(self) -> bool:
         """Reserve a serial if the window has a free one."""
-        return (self._session.can_write or self._session.advance_low_water() > 0) and self.acquire(0)
+        return (self._session.has_free_serial or self._session.advance_low_water() > 0) and self.acquire(0)
 
     def acquire(self, timeout_ms: float) -> bool:
         """Reserve the next serial, and wait until it is in the window. Returns False on timeout."""
         session, claim = self._session, self.claim
         serial = session.allocate_serial(claim)
-        if session.is_in_window(serial) or (
-            claim is not None and self._waiters.wait(claim, partial(session.is_in_window, serial), timeout_ms)
+        if session.is_in_serial_window(serial) or (
+            claim is not None and self._waiters.wait(claim, partial(session.is_in_serial_window, serial), timeout_ms)
         ):
             if claim is not None:
                 claim.serial = serial

@@ -25,12 +25,12 @@ from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_c
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import has_greenlets
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import run_or_clean_up, run_shielded
+from danube_raft.client.core.shield import run_shielded, run_with_cleanup_on_error
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.permits import ClaimSemaphore, WritePermits
 from danube_raft.client.sync.shared_channel import SharedChannel
 from danube_raft.errors import Overloaded
-from danube_raft.wire.client import needs_serial
+from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
 
 CHANNELS_MAX = 128
@@ -121,13 +121,13 @@ class Pool:
         cluster_id: int,
     ) -> Call:
         started_at = now_ms()
-        permits = WritePermits(self.session, self._serial_waiters, claim) if needs_serial(op) else None
+        permits = WritePermits(self.session, self._serial_waiters, claim) if needs_deduplication_serial(op) else None
         if permits is not None and not permits.acquire(timeout_ms):
             raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
         call = None
         try:
-            concurrency = self._admit_request(claim, started_at + timeout_ms - now_ms())
-            is_idle = concurrency == 1 and not self._open_handles
+            in_flight_count = self._admit_request(claim, started_at + timeout_ms - now_ms())
+            is_client_idle = in_flight_count == 1 and not self._open_handles
             call = Call(
                 self.session,
                 endpoints,
@@ -138,11 +138,11 @@ class Pool:
                 consistency,
                 single_attempt,
                 cluster_id,
-                is_idle,
+                is_client_idle,
                 claim,
             )
             if (
-                concurrency >= SHARED_CHANNEL_CONCURRENCY_MIN
+                in_flight_count >= SHARED_CHANNEL_CONCURRENCY_MIN
                 and not single_attempt
                 and (shared_channel := self._get_shared_channel())
             ):
@@ -152,7 +152,9 @@ class Pool:
             try:
                 # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
                 # connections.
-                channel.run(call, 1 if endpoints.leader_index is None or concurrency > TWO_LINK_CONCURRENCY_MAX else 2)
+                channel.run(
+                    call, 1 if endpoints.leader_index is None or in_flight_count > TWO_LINK_CONCURRENCY_MAX else 2
+                )
             finally:
                 self._release_channel(claim, channel)
             return call
@@ -212,7 +214,7 @@ class Pool:
         if threading.get_ident() == threading.main_thread().ident or has_greenlets():
             return None
         shared_channel = self._shared_channel or run_shielded(self._open_shared_channel)
-        return None if shared_channel is None or shared_channel.is_driven_by_caller else shared_channel
+        return None if shared_channel is None or shared_channel.is_caller_the_io_thread else shared_channel
 
     def _open_shared_channel(self) -> SharedChannel | None:
         # The caller may have been interrupted, and the client closed since.
@@ -243,7 +245,7 @@ class Pool:
         In a forked process this does nothing, because all resources belong to the parent process.
         """
         if not self.owner.is_forked:
-            run_or_clean_up(self._close, self._close)
+            run_with_cleanup_on_error(self._close, self._close)
 
     def _close(self) -> None:
         self.owner.closed = True
@@ -255,9 +257,9 @@ class Pool:
     def _close_if_unused(self) -> None:
         self._request_permits.prune()
         if not self._request_permits.claims and not any(self._open_handles.copy().values()):
-            run_shielded(self._close_context)
+            run_shielded(self._close_zmq_context)
 
-    def _close_context(self) -> None:
+    def _close_zmq_context(self) -> None:
         # During interpreter shutdown, the holder of the lock may be a thread that never runs again.
         if not self.lifecycle_lock.acquire(blocking=not sys.is_finalizing()):
             return

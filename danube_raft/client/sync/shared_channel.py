@@ -49,32 +49,32 @@ class SharedChannel:
         """How to wake the thread of each call that has not completed."""
 
     @property
-    def is_driven_by_caller(self) -> bool:
+    def is_caller_the_io_thread(self) -> bool:
         """Whether a finalizer has interrupted the driver. Its request must use another channel."""
         return self._channel.lock.is_held_by_caller
 
     def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
-        pending_call, driver_lock = PendingCall(call, self._on_call_done), self._channel.lock
+        pending_call, io_thread_lock = PendingCall(call, self._on_call_done), self._channel.lock
         wakeup_queue: queue.SimpleQueue[None] = queue.SimpleQueue()
         try:
             self._waiters[pending_call] = wakeup_queue
             self._unstarted_calls.append(pending_call)
             while pending_call in self._waiters:
-                if driver_lock.try_acquire(claim):
+                if io_thread_lock.try_acquire(claim):
                     self._run_io_loop(pending_call)
                 else:
-                    self._wake_driver()
+                    self._wake_io_thread()
                     try:
                         wakeup_queue.get(timeout=RECHECK_INTERVAL_MS / 1000)
                     except queue.Empty:
                         continue
         finally:
             self._waiters.pop(pending_call, None)
-            driver_lock.release(claim)
-            if not driver_lock.is_held:
-                for next_driver_wakeup in self._waiters.copy().values():
-                    next_driver_wakeup.put(None)
+            io_thread_lock.release(claim)
+            if not io_thread_lock.is_held:
+                for next_waiter_queue in self._waiters.copy().values():
+                    next_waiter_queue.put(None)
                     break
         if pending_call.error is not None:
             raise pending_call.error
@@ -116,14 +116,14 @@ class SharedChannel:
                 self._on_call_done(pending_call)
         self._channel.close()
 
-    def _wake_driver(self) -> None:
+    def _wake_io_thread(self) -> None:
         if self._is_polling:
-            self._is_polling = has_woken = False
+            self._is_polling = is_wakeup_sent = False
             try:
-                self._wake_pipe.wake_unlocked()
-                has_woken = True
+                self._wake_pipe.wake_without_lock()
+                is_wakeup_sent = True
             finally:
-                if not has_woken:
+                if not is_wakeup_sent:
                     # An interrupt has kept this thread from waking the driver, so the next thread must do it.
                     self._is_polling = True
 

@@ -414,11 +414,11 @@ class MetadataStore(Bulk, Administration):
             try:
                 page = self._send(operation.lease_list(first_id))
             except Rejected as error:
-                if operation.is_end_of_leases(first_id, error):
+                if operation.is_end_of_lease_list(first_id, error):
                     break
                 raise
             leases += page
-            first_id = operation.next_lease_page_start(first_id, page)
+            first_id = operation.next_lease_page_first_id(first_id, page)
         return leases
 
     def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> QueuePosition:

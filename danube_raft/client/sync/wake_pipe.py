@@ -29,9 +29,9 @@ class WakePipe:
     def wake(self) -> None:
         """Make the pipe readable, if it is open."""
         with self._lock:
-            self.wake_unlocked()
+            self.wake_without_lock()
 
-    def wake_unlocked(self) -> None:
+    def wake_without_lock(self) -> None:
         """Like `wake`, but needs no shield. The caller must ensure that no thread closes the pipe concurrently."""
         if self.read_end is not None:
             os.write(self._write_end, b"x")

@@ -56,7 +56,7 @@ class Watch:
     ) -> None:
         connector = pool.new_connector()
         self._connection = open_connection(connector, from_revision)
-        self._receiver = _Receiver(pool, self._connection, connector)
+        self._receiver = _WatchEventReceiver(pool, self._connection, connector)
         pool.check_usable()
         self._finalizer = ThreadFinalizer(self, self._receiver.close)
         pool.register(self._receiver, uses_context=True)
@@ -156,7 +156,7 @@ class _CachedPoller(NamedTuple):
     poller: zmq.Poller
 
 
-class _Receiver:
+class _WatchEventReceiver:
     """The part of a watch that its pool and its finalizer refer to: the connection, and the buffered events."""
 
     def __init__(self, pool: Pool, connection: WatchConnection, connector: Connector) -> None:
@@ -167,7 +167,7 @@ class _Receiver:
         self._pool = pool
         self._connection = connection
         self._connector = connector
-        self._needs_rewind = False
+        self._needs_resubscribe = False
         """Set while the connection's steps run, and still set if an exception has stopped them."""
         self._lock = ClaimLock()
         """Held by the thread that uses the connection."""
@@ -204,8 +204,8 @@ class _Receiver:
         # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
         if not self._lock.acquire(claim, math.inf if should_wait else 0):
             return
-        if not self._needs_rewind:
-            self._needs_rewind = True
+        if not self._needs_resubscribe:
+            self._needs_resubscribe = True
             self._connection.release()
         self._connector.close_links()
         self._wake_pipe.close()
@@ -221,10 +221,10 @@ class _Receiver:
                 return None
             if self._buffer.first_unread() is None:
                 self._refill_buffer(timeout_ms, up_to)
-            elif not self._needs_rewind:
-                self._needs_rewind = True
+            elif not self._needs_resubscribe:
+                self._needs_resubscribe = True
                 self._connection.send_due_requests()
-                self._needs_rewind = False
+                self._needs_resubscribe = False
             self._next_keep_alive_check_at = now_ms() + KEEP_ALIVE_CHECK_INTERVAL_MS
             return self._buffer.first_unread()
         finally:
@@ -234,41 +234,45 @@ class _Receiver:
 
     def _refill_buffer(self, timeout_ms: int | None, up_to: int | None) -> None:
         connection = self._connection
-        if self._needs_rewind:
+        if self._needs_resubscribe:
             self._connector.close_links()
             connection.rewind(self._buffered_revision)
-        self._needs_rewind = True
-        events = self._run_connection_steps(connection.changes(timeout_ms, up_to))
+        self._needs_resubscribe = True
+        events = self._run_io_generator(connection.changes(timeout_ms, up_to))
         buffer = _EventBuffer([events, *connection.pop_ready_revisions()] if events else [], self._buffered_revision)
-        self._buffer, self._buffered_revision, self._needs_rewind = buffer, connection.revision, False
+        self._buffer, self._buffered_revision, self._needs_resubscribe = buffer, connection.revision, False
 
-    def _run_connection_steps(self, steps: Steps[list[Event]]) -> list[Event]:
+    def _run_io_generator(self, steps: Steps[list[Event]]) -> list[Event]:
         try:
-            step = next(steps)
+            io_request = next(steps)
             while True:
-                if not isinstance(step, Wait):
-                    step = steps.send(run_shielded(step))
+                if not isinstance(io_request, Wait):
+                    io_request = steps.send(run_shielded(io_request))
                     continue
                 # Threads are scheduled preemptively, so there is no need to pause.
-                if step is not YIELD_TO_LOOP:
+                if io_request is not YIELD_TO_LOOP:
                     # The steps may be abandoned at a yield, so an interrupt during the wait keeps the connection.
-                    self._buffered_revision, self._needs_rewind = self._connection.revision, False
-                    self._wait(step)
-                    self._needs_rewind = True
-                step = next(steps)
+                    self._buffered_revision, self._needs_resubscribe = self._connection.revision, False
+                    self._wait(io_request)
+                    self._needs_resubscribe = True
+                io_request = next(steps)
         except StopIteration as stop:
             events: list[Event] = stop.value
             return events
         finally:
             steps.close()
 
-    def _wait(self, wait_step: Wait) -> None:
+    def _wait(self, wait_request: Wait) -> None:
         cached_poller = self._poller
-        if cached_poller is None or cached_poller.link is not wait_step.link or cached_poller.flags != wait_step.flags:
+        if (
+            cached_poller is None
+            or cached_poller.link is not wait_request.link
+            or cached_poller.flags != wait_request.flags
+        ):
             poller = new_poller()
             poller.register(self._wake_pipe.read_end, zmq.POLLIN)
-            if wait_step.link is not None:
-                poller.register(wait_step.link.monitor, zmq.POLLIN)
-                poller.register(wait_step.link.socket, wait_step.flags)
-            cached_poller = self._poller = _CachedPoller(wait_step.link, wait_step.flags, poller)
-        cached_poller.poller.poll(poll_timeout_ms(wait_step.deadline - now_ms()))
+            if wait_request.link is not None:
+                poller.register(wait_request.link.monitor, zmq.POLLIN)
+                poller.register(wait_request.link.socket, wait_request.flags)
+            cached_poller = self._poller = _CachedPoller(wait_request.link, wait_request.flags, poller)
+        cached_poller.poller.poll(poll_timeout_ms(wait_request.deadline - now_ms()))

@@ -80,8 +80,8 @@ class _GuardedExit:
         vars(context_manager)["_with_block"] = weakref.ref(block)
         return bound_exit
 
-    def _exit(self, context_manager: object, block: WithBlock, *exception: object) -> None:
-        self._method(context_manager, *exception)
+    def _exit(self, context_manager: object, block: WithBlock, *exc_info: object) -> None:
+        self._method(context_manager, *exc_info)
         assert block.finalizer is not None
         block.finalizer.cancel()
         block.finalizer = None

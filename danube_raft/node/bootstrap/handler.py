@@ -49,9 +49,9 @@ from danube_raft.wire.entry import (
 
 PREPARE_INIT_RETRY_MS = 200
 LOG_INTERVAL_MS = 5_000
-SLOW_LOG_INTERVAL_MS = 10_000
-LINES_BEFORE_SLOW_LOGGING = 12
-"""How many times a reason is logged every `LOG_INTERVAL_MS`; from then on, every `SLOW_LOG_INTERVAL_MS`."""
+BACKOFF_LOG_INTERVAL_MS = 10_000
+LOG_REPEATS_BEFORE_BACKOFF = 12
+"""How many times a reason is logged every `LOG_INTERVAL_MS`; from then on, every `BACKOFF_LOG_INTERVAL_MS`."""
 
 log = logging.getLogger("danube_raft.forming")
 
@@ -80,11 +80,11 @@ class Bootstrap(Handler):
         self._should_join = config.join and not config.cluster_key_file
         self._founding_record: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
-        self._agreed_node_ids: set[int] = set()
-        self._rejections: dict[int, str] = {}
+        self._prepare_init_acked_ids: set[int] = set()
+        self._rejection_reason_by_node: dict[int, str] = {}
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
-        self._send_prepare_init_at = self._next_log_at = self._reason_log_count = self._now = 0
+        self._prepare_init_due_at = self._next_log_at = self._wait_reason_log_count = self._now = 0
         founding_record = data_dir.read_founding_record()
         if founding_record is not None:
             self._adopt_founding_record(founding_record)
@@ -111,17 +111,21 @@ class Bootstrap(Handler):
         if self.done:
             return
         for seed in self._seeds.others:
-            if now >= seed.probe_at:
+            if now >= seed.next_probe_due_at:
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
                 self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
-        wait_reasons = self._take_next_step(now)
+        wait_reasons = self._advance_bootstrap(now)
         if not self.done:
             self._log_wait_reason("; ".join(wait_reasons), now)
 
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
-        deadlines = [self._send_prepare_init_at, self._next_log_at, *[seed.probe_at for seed in self._seeds.others]]
+        deadlines = [
+            self._prepare_init_due_at,
+            self._next_log_at,
+            *[seed.next_probe_due_at for seed in self._seeds.others],
+        ]
         return min(deadline for deadline in deadlines if deadline > self._now)
 
     # ---------------------------------------------------------------- requests of other nodes
@@ -160,7 +164,7 @@ class Bootstrap(Handler):
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
         requested_record = requested_founding_record(header, message)
-        rejection = self._validate_founding_record(requested_record) or self._describe_conflicting_agreement(
+        rejection = self._validate_founding_record(requested_record) or self._describe_founding_conflict(
             requested_record
         )
         if rejection is None and requested_record != self._founding_record:
@@ -236,7 +240,7 @@ class Bootstrap(Handler):
             )
         return None
 
-    def _describe_conflicting_agreement(self, requested_record: FoundingRecord) -> str | None:
+    def _describe_founding_conflict(self, requested_record: FoundingRecord) -> str | None:
         founding_record = self._founding_record
         if founding_record is None or founding_record == requested_record:
             return None
@@ -274,13 +278,13 @@ class Bootstrap(Handler):
         ):
             return
         if reply.promised:
-            self._agreed_node_ids.add(node_id)
+            self._prepare_init_acked_ids.add(node_id)
         else:
-            self._rejections[node_id] = reply.reason
+            self._rejection_reason_by_node[node_id] = reply.reason
 
     # ---------------------------------------------------------------- steps
 
-    def _take_next_step(self, now: int) -> list[str]:
+    def _advance_bootstrap(self, now: int) -> list[str]:
         """Take the next possible step. Returns what the node waits for."""
         founding_record = self._founding_record
         running_nodes = self._seeds.running_nodes(now)
@@ -292,11 +296,11 @@ class Bootstrap(Handler):
             return [self._describe_initialiser_wait(founding_record, now)]
         if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
-            obstacles = self._seeds.obstacles(now)
-            if obstacles:
-                return obstacles
+            blocking_reasons = self._seeds.obstacles(now)
+            if blocking_reasons:
+                return blocking_reasons
             self._create_founding_record(now)
-        return self._collect_agreements(now)
+        return self._collect_prepare_init_acks(now)
 
     def _join_running_cluster(self, running_nodes: list[peer.NodeInfo]) -> list[str]:
         """Join the cluster of the seeds, if this node may. Returns what it waits for."""
@@ -336,12 +340,12 @@ class Bootstrap(Handler):
         obstacles = self._seeds.obstacles(now)
         if obstacles:
             return obstacles
-        node_with_cluster = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
+        node_with_cluster_id = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
         members = self._seeds.members()
         initialiser_id = (
             members[0].node_id
-            if node_with_cluster is None
-            else node_with_cluster.leader_id or node_with_cluster.node_id
+            if node_with_cluster_id is None
+            else node_with_cluster_id.leader_id or node_with_cluster_id.node_id
         )
         if initialiser_id != self._own_member.node_id:
             initialiser_name = next(
@@ -350,7 +354,7 @@ class Bootstrap(Handler):
             )
             return [f"waiting for {initialiser_name} to bootstrap the cluster"]
         self._create_founding_record(now)
-        return self._collect_agreements(now)
+        return self._collect_prepare_init_acks(now)
 
     def _create_founding_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
@@ -358,23 +362,23 @@ class Bootstrap(Handler):
         self._persist_founding_record(
             FoundingRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
         )
-        self._send_prepare_init_at = now
+        self._prepare_init_due_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
-    def _collect_agreements(self, now: int) -> list[str]:
+    def _collect_prepare_init_acks(self, now: int) -> list[str]:
         """Request the missing agreements. If all members have agreed, join the cluster."""
         founding_record = self._founding_record
         assert founding_record is not None
         pending_members = [
             member
             for member in self._members
-            if member != self._own_member and member.node_id not in self._agreed_node_ids
+            if member != self._own_member and member.node_id not in self._prepare_init_acked_ids
         ]
         if not pending_members:
             self._join_cluster(founding_record)
             return []
-        if now >= self._send_prepare_init_at:
-            self._send_prepare_init_at = now + PREPARE_INIT_RETRY_MS
+        if now >= self._prepare_init_due_at:
+            self._prepare_init_due_at = now + PREPARE_INIT_RETRY_MS
             for member in pending_members:
                 seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
@@ -392,8 +396,8 @@ class Bootstrap(Handler):
     def _adopt_founding_record(self, founding_record: FoundingRecord) -> None:
         self._founding_record = founding_record
         self._members = unpack_configuration(founding_record.configuration).members
-        self._agreed_node_ids.clear()
-        self._rejections.clear()
+        self._prepare_init_acked_ids.clear()
+        self._rejection_reason_by_node.clear()
 
     def _join_cluster(self, founding_record: FoundingRecord) -> None:
         self._data_dir.join_cluster(founding_record.cluster_id)
@@ -412,16 +416,16 @@ class Bootstrap(Handler):
 
     def _describe_pending_member(self, member: Member, now: int) -> str:
         seed = self._seeds.find_by_node_id(member.node_id)
-        if seed is None or not seed.is_recent(now):
+        if seed is None or not seed.has_recent_reply(now):
             return f"waiting for {_describe_member(member)} to respond"
-        rejection = self._rejections.get(member.node_id)
+        rejection = self._rejection_reason_by_node.get(member.node_id)
         return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
 
     def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:
         member = next(member for member in self._members if member.node_id == founding_record.initialiser)
         seed = self._seeds.find_by_node_id(member.node_id)
         reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
-        if seed is not None and seed.is_recent(now):
+        if seed is not None and seed.has_recent_reply(now):
             return reason
         responder = self._seeds.find_reply_from(member.raft_addr)
         if responder is not None and responder.node_id != member.node_id:
@@ -434,12 +438,12 @@ class Bootstrap(Handler):
 
     def _log_wait_reason(self, reason: str, now: int) -> None:
         if reason != self.wait_reason:
-            self.wait_reason, self._reason_log_count = reason, 0
+            self.wait_reason, self._wait_reason_log_count = reason, 0
         elif now < self._next_log_at:
             return
-        self._reason_log_count += 1
+        self._wait_reason_log_count += 1
         self._next_log_at = now + (
-            LOG_INTERVAL_MS if self._reason_log_count <= LINES_BEFORE_SLOW_LOGGING else SLOW_LOG_INTERVAL_MS
+            LOG_INTERVAL_MS if self._wait_reason_log_count <= LOG_REPEATS_BEFORE_BACKOFF else BACKOFF_LOG_INTERVAL_MS
         )
         log.info("%s", reason)
 

@@ -34,19 +34,19 @@ class Seed:
         self.edge = SEED + address
         self.is_self = is_self
         self.info: NodeInfo | None = None
-        self.probe_at = 0
+        self.next_probe_due_at = 0
         self._reply_received_at = 0
         self._nonce = 0
 
     def record_request(self, nonce: int, now: int) -> None:
         """Record that a request with this nonce is being sent."""
         self._nonce = nonce
-        self.probe_at = now + REPLY_TIMEOUT_MS
+        self.next_probe_due_at = now + REPLY_TIMEOUT_MS
 
     def cancel_request(self, now: int) -> None:
         """Ignore replies to the request in flight, and send another one soon."""
         self._nonce = 0
-        self.probe_at = now + PROBE_INTERVAL_MS
+        self.next_probe_due_at = now + PROBE_INTERVAL_MS
 
     def receive(self, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale, meaning that it does not match the request in flight."""
@@ -56,7 +56,7 @@ class Seed:
         self.info, self._reply_received_at = info, now
         return True
 
-    def is_recent(self, now: int) -> bool:
+    def has_recent_reply(self, now: int) -> bool:
         """Whether the last reply is recent enough for a decision."""
         return self.info is not None and now - self._reply_received_at <= REPLY_MAX_AGE_MS
 
@@ -99,7 +99,7 @@ class Seeds:
 
     def running_nodes(self, now: int) -> list[NodeInfo]:
         """Return the recent replies from seeds that belong to a running cluster."""
-        return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.is_recent(now)]
+        return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.has_recent_reply(now)]
 
     def find_by_node_id(self, node_id: int) -> Seed | None:
         """The seed whose last reply came from this node id."""
@@ -130,9 +130,11 @@ class Seeds:
 
     def obstacles(self, now: int) -> list[str]:
         """Return the human-readable reasons why these nodes cannot bootstrap a cluster now; empty if they can."""
-        recent_replies = [(seed, seed.info) for seed in self.others if seed.info is not None and seed.is_recent(now)]
+        recent_replies = [
+            (seed, seed.info) for seed in self.others if seed.info is not None and seed.has_recent_reply(now)
+        ]
         reasons = []
-        silent_addresses = [seed.address for seed in self.others if not seed.is_recent(now)]
+        silent_addresses = [seed.address for seed in self.others if not seed.has_recent_reply(now)]
         if silent_addresses:
             dns_failure = describe_dns_failures(silent_addresses)
             reasons.append(
@@ -156,9 +158,9 @@ class Seeds:
             for seed, info in recent_replies
             if not (is_address(info.raft_addr) and is_address(info.client_addr))
         ]
-        return reasons + self._describe_duplicates()
+        return reasons + self._describe_duplicate_addresses()
 
-    def _describe_duplicates(self) -> list[str]:
+    def _describe_duplicate_addresses(self) -> list[str]:
         """Seeds that lead to the same node, and nodes that advertise the same address."""
         addresses_by_node: dict[int, list[str]] = {}
         for seed in self._seeds:

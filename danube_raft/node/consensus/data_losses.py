@@ -25,14 +25,14 @@ class DataLosses:
 
     def __init__(self, nodes: KnownNodes) -> None:
         self._nodes = nodes
-        self._lost_acks: deque[tuple[int, int, int]] = deque(maxlen=MAX_LOST_ACKS)
+        self._lost_acked_entries: deque[tuple[int, int, int]] = deque(maxlen=MAX_LOST_ACKS)
         """Rows of time, node ID and entry index."""
-        self._history_conflicts: dict[int, tuple[int, int]] = {}
+        self._log_conflicts_by_node: dict[int, tuple[int, int]] = {}
         """By node ID: the time and the entry index of the conflict."""
 
     def record_lost_ack(self, node_id: int, index: int, now: int) -> None:
         """Record that a member has lost the entries that it had acknowledged up to `index`."""
-        self._lost_acks.append((now, node_id, index))
+        self._lost_acked_entries.append((now, node_id, index))
         log.error(
             "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
             self._nodes.describe_node(node_id),
@@ -44,10 +44,10 @@ class DataLosses:
 
     def record_history_check(self, node_id: int, conflict_index: int, now: int) -> None:
         """Record the result of a member's history check. `conflict_index` is 0 if there is no conflict."""
-        previous_conflict = self._history_conflicts.pop(node_id, None)
+        previous_conflict = self._log_conflicts_by_node.pop(node_id, None)
         if not conflict_index:
             return
-        self._history_conflicts[node_id] = (now, conflict_index)
+        self._log_conflicts_by_node[node_id] = (now, conflict_index)
         if previous_conflict is None:
             log.error(
                 "log conflict: entry %d of %s belongs to another history, so acknowledged writes may be missing "
@@ -61,10 +61,12 @@ class DataLosses:
         """Return the evidence for `diagnostics`."""
         is_member = self._nodes.configuration.member
         return {
-            "lost_acks": [(now - recorded_at, node_id, index) for recorded_at, node_id, index in self._lost_acks],
+            "lost_acks": [
+                (now - recorded_at, node_id, index) for recorded_at, node_id, index in self._lost_acked_entries
+            ],
             "history_conflicts": [
                 (now - recorded_at, node_id, index)
-                for node_id, (recorded_at, index) in self._history_conflicts.items()
+                for node_id, (recorded_at, index) in self._log_conflicts_by_node.items()
                 if is_member(node_id)
             ],
         }

@@ -58,7 +58,7 @@ class Discovery:
             self._identity.key,
             FEATURE_LEVEL,
         )
-        self._next_probe_at = self._send_join_at = 0
+        self._next_probe_at = self._next_join_due_at = 0
         self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
         and this cluster has not removed the seed."""
@@ -75,7 +75,7 @@ class Discovery:
         return ""
 
     def next_timer(self) -> int:
-        return min(self._next_probe_at, self._send_join_at)
+        return min(self._next_probe_at, self._next_join_due_at)
 
     def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
@@ -92,11 +92,11 @@ class Discovery:
         )
         own_addresses = (self._join_message.raft_addr, self._join_message.client_addr)
         if own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses:
-            self._send_join_at = NEVER
+            self._next_join_due_at = NEVER
             return []
-        if now < self._send_join_at < NEVER:
+        if now < self._next_join_due_at < NEVER:
             return []
-        self._send_join_at = now + JOIN_INTERVAL_MS
+        self._next_join_due_at = now + JOIN_INTERVAL_MS
         join_messages = [(node_id, self._join_message) for node_id in self._nodes.addresses]
         if core.role == "leader":
             # The others must know its address to confirm the entry that changes it.
@@ -138,15 +138,20 @@ class Discovery:
             self._nodes.record_probe_responder(info.node_id, address)
             self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
         elif info.initialised:
-            seed_cluster = (info.cluster_id, info.leader_id != 0 and not self._was_address_removed(core, address))
-            if self._other_cluster_seeds.get(address) != seed_cluster:
-                self._other_cluster_seeds[address] = seed_cluster
+            seed_cluster_status = (
+                info.cluster_id,
+                info.leader_id != 0 and not self._was_address_removed(core, address),
+            )
+            if self._other_cluster_seeds.get(address) != seed_cluster_status:
+                self._other_cluster_seeds[address] = seed_cluster_status
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
     def _was_address_removed(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
-        actions = [change.action for change in self._newest_configuration(core).history if change.raft_addr == address]
-        return actions[-1:] == ["removed"]
+        membership_actions = [
+            change.action for change in self._newest_configuration(core).history if change.raft_addr == address
+        ]
+        return membership_actions[-1:] == ["removed"]
 
     # ---------------------------------------------------------------- probes from other nodes
 

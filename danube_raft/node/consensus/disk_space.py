@@ -10,7 +10,7 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
   every node rejects those commands.
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
-  be committed (`Core.passive_commit_index`).
+  be committed (`Core.read_only_node_commit_index`).
 - To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
 """
 
@@ -42,13 +42,13 @@ class DiskSpace:
         self.is_low = False
         self.free_bytes: int | None = None
         self.last_snapshot_bytes = 0
-        self._low_space_bytes = config.low_space_bytes
+        self._low_space_threshold_bytes = config.low_space_bytes
         self._next_leader_transfer_at = 0
         self._last_reported_status = (False, -1)
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
-        required_bytes = max(self._low_space_bytes, 2 * self.last_snapshot_bytes)
+        required_bytes = max(self._low_space_threshold_bytes, 2 * self.last_snapshot_bytes)
         is_low = free_bytes < required_bytes + (required_bytes // 8 if self.is_low else 0)
         if is_low is not self.is_low:
             self.is_low = is_low
@@ -79,7 +79,7 @@ class DiskSpace:
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        space_status = (self.is_low or core.leader_low_space or core.passive, core.passive_commit_index)
+        space_status = (self.is_low or core.leader_low_space or core.passive, core.read_only_node_commit_index)
         if space_status == self._last_reported_status:
             return []
         self._last_reported_status = space_status

@@ -24,7 +24,7 @@ from danube_raft.wire import local, peer
 
 RECENT_EVENTS_MAX = 20
 """The number of lines that `diagnostics` returns."""
-CAUSE_MAX_AGE_MS = 3_000
+LEADER_CHANGE_CAUSE_MAX_AGE_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
 ROUND_TRIP_SAMPLES_MAX = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
@@ -39,7 +39,7 @@ class _LeaderChangeCause(NamedTuple):
     description: str
 
 
-_NO_CAUSE = _LeaderChangeCause(-CAUSE_MAX_AGE_MS, "")
+_NO_LEADER_CHANGE_CAUSE = _LeaderChangeCause(-LEADER_CHANGE_CAUSE_MAX_AGE_MS, "")
 
 
 def _format_seconds(ms: int) -> str:
@@ -57,9 +57,9 @@ class Elections:
         self._nodes = nodes
         self._leader_id = self._term = 0
         """The last known leader, and its term."""
-        self._leader_loss: _LeaderChangeCause | None = None
+        self._leader_loss_cause: _LeaderChangeCause | None = None
         """When and why the leader was lost; None while there is a leader."""
-        self._last_process_pause = self._last_leader_transfer = _NO_CAUSE
+        self._last_process_pause = self._last_leader_transfer = _NO_LEADER_CHANGE_CAUSE
         """The time and description of the last pause and of the last transfer."""
         self._leader_disconnected_at = -1
         """When the connection to the leader was last closed."""
@@ -99,7 +99,7 @@ class Elections:
     def record_heartbeat_reply(self, now: int) -> None:
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
         if self._is_after_process_pause(now):
-            self._last_process_pause = _NO_CAUSE
+            self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
     def _is_after_process_pause(self, time_ms: int) -> bool:
         return time_ms > self._last_process_pause.time_ms + 2 * self._config.heartbeat_ms
@@ -108,18 +108,18 @@ class Elections:
 
     def on_role_change(self, core: Core, role: local.Role, now: int) -> None:
         """Process a change of this node's role, term or leader."""
-        if self._leader_loss is None and (role.leader_id, role.term) != (self._leader_id, self._term):
-            self._leader_loss = _LeaderChangeCause(now, self._explain_leader_change(core, now))
+        if self._leader_loss_cause is None and (role.leader_id, role.term) != (self._leader_id, self._term):
+            self._leader_loss_cause = _LeaderChangeCause(now, self._explain_leader_change(core, now))
             if self._leader_id == self._node_id:
                 self._log_event(
                     "lost",
                     self._term,
-                    f"this node lost leadership in term {self._term}: {self._leader_loss.description}",
+                    f"this node lost leadership in term {self._term}: {self._leader_loss_cause.description}",
                     now,
                 )
-        if not role.leader_id or self._leader_loss is None:
+        if not role.leader_id or self._leader_loss_cause is None:
             return
-        (leader_lost_at, cause), self._leader_loss = self._leader_loss, None
+        (leader_lost_at, cause), self._leader_loss_cause = self._leader_loss_cause, None
         leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
         if not self._leader_id:
             self._log_event("found", role.term, f"{leader_name} is the leader in term {role.term}: {cause}", now)
@@ -140,7 +140,7 @@ class Elections:
             self._log_event("elected", role.term, text, now)
         self.leader_change_count += role.leader_id != self._leader_id
         self._leader_id, self._term = role.leader_id, role.term
-        self._last_leader_transfer = self._last_process_pause = _NO_CAUSE
+        self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
     def _explain_leader_change(self, core: Core, now: int) -> str:
         if not self._leader_id:
@@ -148,9 +148,9 @@ class Elections:
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
-        if now - self._last_leader_transfer.time_ms < CAUSE_MAX_AGE_MS and not has_transfer_failed:
+        if now - self._last_leader_transfer.time_ms < LEADER_CHANGE_CAUSE_MAX_AGE_MS and not has_transfer_failed:
             return self._last_leader_transfer.description
-        was_paused = now - self._last_process_pause.time_ms < CAUSE_MAX_AGE_MS
+        was_paused = now - self._last_process_pause.time_ms < LEADER_CHANGE_CAUSE_MAX_AGE_MS
         if was_leader:
             return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
         if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
@@ -210,18 +210,20 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self.histogram = Histogram()
-        self._recent_ms_by_peer: dict[int, deque[int]] = {}
+        self._recent_rtt_ms_by_peer: dict[int, deque[int]] = {}
 
     def observe(self, node_id: int, round_trip_ms: int) -> None:
         self.histogram.observe(round_trip_ms * 1_000_000)
-        if node_id not in self._recent_ms_by_peer:
-            self._recent_ms_by_peer[node_id] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
-        self._recent_ms_by_peer[node_id].append(round_trip_ms)
+        if node_id not in self._recent_rtt_ms_by_peer:
+            self._recent_rtt_ms_by_peer[node_id] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
+        self._recent_rtt_ms_by_peer[node_id].append(round_trip_ms)
 
-    def clear_recent(self) -> None:
+    def clear_recent_samples(self) -> None:
         """Discard the recent samples after a change of leader or membership."""
-        self._recent_ms_by_peer.clear()
+        self._recent_rtt_ms_by_peer.clear()
 
     def report(self) -> list[tuple[int, int]]:
         """Node id and median in ms of each peer."""
-        return [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent_ms_by_peer.items()]
+        return [
+            (node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent_rtt_ms_by_peer.items()
+        ]

@@ -56,7 +56,7 @@ class Forwarding:
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
         self._last_append_term = 0
-        self._last_batch_by_node: dict[int, tuple[int, int]] = {}
+        self._last_epoch_and_seq_by_node: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
 
     def on_kv_message(self, core: Core | None, message: local.Message, now: int) -> None:
@@ -146,12 +146,12 @@ class Forwarding:
             return
         if self._last_append_term != core.term:
             self._last_append_term = core.term
-            self._last_batch_by_node.clear()
-        if (boot_epoch, seq) <= self._last_batch_by_node.get(node_id, (0, 0)):
+            self._last_epoch_and_seq_by_node.clear()
+        if (boot_epoch, seq) <= self._last_epoch_and_seq_by_node.get(node_id, (0, 0)):
             return
         rejection = core.propose(origin, payload, self._wall_clock_ms(), now)
         if rejection is None:
-            self._last_batch_by_node[node_id] = (boot_epoch, seq)
+            self._last_epoch_and_seq_by_node[node_id] = (boot_epoch, seq)
         else:
             self._reject_batch(origin, *rejection)
 

@@ -62,13 +62,13 @@ from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import ORIGIN_NODE_ID, VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
-APPLY_DELAY_MS = 5
+MAX_APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
-_DIAGNOSED_MESSAGE_TYPES = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
+_MESSAGE_TYPES_FOR_DIAGNOSTICS = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
 """Messages that reveal a round-trip time or the cause of an election."""
 _NON_MEMBER_MESSAGE_TYPES = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
 """Messages accepted from a node that has authenticated with only the cluster key."""
@@ -95,7 +95,7 @@ class Consensus(Handler):
         self._core: Core | None = None
         self._pids = {CONSENSUS: boot.pid}
         self._is_kv_state_loaded = False
-        self._kv_loaded_index = 0
+        self._kv_startup_applied_index = 0
         """The index of the state that the state machine loaded at startup."""
         self._kv_outbox: list[local.Message] = []
         self._forwarding = Forwarding(identity, self._kv_outbox, self._send, wall_clock_ms, self._serve_member_request)
@@ -127,13 +127,13 @@ class Consensus(Handler):
             self._snapshot_coordinator.on_leader_change,
         )
         self._history_responder = HistoryResponder(self.outbox, self._send, self._data_losses)
-        self._local_handlers = self._build_local_handlers()
+        self._local_message_handlers = self._build_local_handlers()
         self._deferrable_message_count = 0
-        """Number of messages in `_kv_outbox` that may wait until `_flush_kv_outbox_at`."""
-        self._flush_kv_outbox_at = NEVER
+        """Number of messages in `_kv_outbox` that may wait until `_kv_outbox_flush_deadline`."""
+        self._kv_outbox_flush_deadline = NEVER
         self._commit_index_sent_to_log = 0
         """The last commit index that the log-writer has received."""
-        self._housekeeping_at = 0
+        self._housekeeping_due_at = 0
         """When housekeeping is next due: the work that ordinary writes and reads do not trigger."""
         self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
@@ -143,14 +143,14 @@ class Consensus(Handler):
         return {
             # From the log-writer.
             local.Recovered: self._on_log_recovered,
-            local.Durable: self._on_durable,
+            local.Durable: self._on_log_write_durable,
             local.LogChunk: self._on_log_chunk,
-            local.FreeSpace: self._on_free_space,
+            local.FreeSpace: self._on_free_space_report,
             local.Outline: self._on_log_outline,
-            local.EntryCompared: self._on_entry_compared,
+            local.EntryCompared: self._on_entry_comparison_result,
             **dict.fromkeys((local.Chain, local.Chunk, local.ChunkStaged), self._on_log_snapshot_message),
             # From the kv-server.
-            local.Applied: self._on_applied,
+            local.Applied: self._on_entries_applied,
             local.StatusRequest: self._on_status_request,
             local.TransferLeadership: self._on_leader_transfer_request,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
@@ -172,15 +172,15 @@ class Consensus(Handler):
         elif edge in (LOG, KV):
             message_type = type(message)
             if message_type not in _DATA_PATH_MESSAGES:
-                self._housekeeping_at = now
-            self._local_handlers[message_type](message, now)
+                self._housekeeping_due_at = now
+            self._local_message_handlers[message_type](message, now)
         elif type(message) is LinkDown:
             self._elections.record_peer_disconnect(message.node_id, now)
-            self._require_core().report_disconnected(message.node_id, now)
+            self._require_raft_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
         elif edge == PROBES:
-            self._housekeeping_at = now
+            self._housekeeping_due_at = now
             self._on_probe_reply(message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
@@ -195,11 +195,11 @@ class Consensus(Handler):
             self._forwarding.flush(core, now)
         if now >= core.next_tick_at():
             core.tick(now)
-        if is_housekeeping_due := now >= self._housekeeping_at:
+        if is_housekeeping_due := now >= self._housekeeping_due_at:
             self._member_changes.tick(core, now)
             self._kv_outbox += self._disk_space.tick(core, now)
         output = core.take_output()
-        self._dispatch_output(output, now)
+        self._dispatch_raft_output(output, now)
         if self._history_check.is_due:
             self._history_check.tick(core, now)
         if is_housekeeping_due or output.role is not None or core.needs_snapshot:
@@ -208,13 +208,13 @@ class Consensus(Handler):
         if (
             self._is_kv_state_loaded
             and self._kv_outbox
-            and (len(self._kv_outbox) > self._deferrable_message_count or now >= self._flush_kv_outbox_at)
+            and (len(self._kv_outbox) > self._deferrable_message_count or now >= self._kv_outbox_flush_deadline)
         ):
             self.outbox.extend([(KV, message) for message in self._kv_outbox])
             self._kv_outbox.clear()
-            self._deferrable_message_count, self._flush_kv_outbox_at = 0, NEVER
+            self._deferrable_message_count, self._kv_outbox_flush_deadline = 0, NEVER
         for receiver, term, message in output.messages:
-            self._send_in_term(receiver, term, message)
+            self._send_with_term(receiver, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
 
@@ -239,45 +239,47 @@ class Consensus(Handler):
             self.outbox.append((LINKS, peer_update))
         self._housekeeping_deadline = min(
             self._snapshot_coordinator.next_timer(core),
-            self._leaderless_logger.log_at,
+            self._leaderless_logger.next_warning_at,
             self._discovery.next_timer(),
             self._member_changes.next_timer(),
             self._known_nodes.next_timer(),
         )
         is_busy = self._boot.read_only or not self._snapshot_coordinator.is_idle(core)
-        self._housekeeping_at = now if is_busy else min(now + self._config.heartbeat_ms, self._housekeeping_deadline)
+        self._housekeeping_due_at = (
+            now if is_busy else min(now + self._config.heartbeat_ms, self._housekeeping_deadline)
+        )
 
     def next_timer(self) -> int:
         core_timer = NEVER if self._core is None else self._core.next_tick_at()
-        return min(core_timer, self._housekeeping_deadline, self._flush_kv_outbox_at)
+        return min(core_timer, self._housekeeping_deadline, self._kv_outbox_flush_deadline)
 
     # ---------------------------------------------------------------- log-writer
 
-    def _on_durable(self, message: local.Durable, now: int) -> None:
-        core = self._require_core()
+    def _on_log_write_durable(self, message: local.Durable, now: int) -> None:
+        core = self._require_raft_core()
         core.on_durable(message.seq, now)
         installed_snapshot = self._snapshot_coordinator.on_durable(core)
         if installed_snapshot is not None:
             self._kv_outbox.append(installed_snapshot)
 
     def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
-        self._require_core().on_log_chunk(message.first, message.entries, now)
+        self._require_raft_core().on_log_chunk(message.first, message.entries, now)
 
-    def _on_free_space(self, message: local.FreeSpace, now: int) -> None:
+    def _on_free_space_report(self, message: local.FreeSpace, now: int) -> None:
         self._disk_space.record_free_space(message.free_bytes)
         self._fsync_samples.add(now, *message.syncs)
 
     def _on_log_outline(self, message: local.Outline, now: int) -> None:
         recipient = self._history_responder if message.follower_id else self._history_check
-        recipient.on_outline(self._require_core(), message, now)
+        recipient.on_outline(self._require_raft_core(), message, now)
 
-    def _on_entry_compared(self, message: local.EntryCompared, now: int) -> None:
-        self._history_check.on_entry_compared(self._require_core(), message, now)
+    def _on_entry_comparison_result(self, message: local.EntryCompared, now: int) -> None:
+        self._history_check.on_entry_compared(self._require_raft_core(), message, now)
 
     def _on_log_snapshot_message(self, message: local.Message, now: int) -> None:
-        self._snapshot_coordinator.on_log_message(self._require_core(), message, now)
+        self._snapshot_coordinator.on_log_message(self._require_raft_core(), message, now)
 
-    def _require_core(self) -> Core:
+    def _require_raft_core(self) -> Core:
         assert self._core is not None, "the log-writer has not reported the recovered log yet"
         return self._core
 
@@ -296,7 +298,7 @@ class Consensus(Handler):
         if recovered_log.last_index == 0 and not self._boot.read_only:
             self._bootstrap(self._core, now)
         if self._is_kv_state_loaded:
-            self._core.on_state_loaded(self._kv_loaded_index, now)
+            self._core.on_state_loaded(self._kv_startup_applied_index, now)
 
     def _bootstrap(self, core: Core, now: int) -> None:
         """Write the first entry to an empty log, if this node is responsible for that.
@@ -317,14 +319,14 @@ class Consensus(Handler):
     def _route_to_leader(self, message: local.Message, now: int) -> None:
         self._forwarding.on_kv_message(self._core, message, now)
 
-    def _on_applied(self, message: local.Applied, now: int) -> None:
+    def _on_entries_applied(self, message: local.Applied, now: int) -> None:
         self._member_changes.feature_level = message.feature_level
         if self._is_kv_state_loaded:
-            self._require_core().on_applied(message.index)
+            self._require_raft_core().on_applied(message.index)
             return
         # The first report means that the state machine is loaded, up to that index.
         self._is_kv_state_loaded = True
-        self._kv_loaded_index = message.index
+        self._kv_startup_applied_index = message.index
         if self._core is not None:
             self._core.on_state_loaded(message.index, now)
 
@@ -347,7 +349,7 @@ class Consensus(Handler):
         self._snapshot_coordinator.on_kv_message(self._core, message)
 
     def _serve_member_request(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
-        self._housekeeping_at = now
+        self._housekeeping_due_at = now
         previous_transfer_target = core.transfer_target
         response = self._member_requests.serve(core, request, now)
         if core.transfer_target != previous_transfer_target:
@@ -356,11 +358,11 @@ class Consensus(Handler):
 
     # ---------------------------------------------------------------- core
 
-    def _dispatch_output(self, output: Output, now: int) -> None:
+    def _dispatch_raft_output(self, output: Output, now: int) -> None:
         if output.configuration is not None:
             self._known_nodes.update_configuration(output.configuration)
-            self._round_trips.clear_recent()
-            peer_update = self._known_nodes.take_peer_update(self._require_core(), now)
+            self._round_trips.clear_recent_samples()
+            peer_update = self._known_nodes.take_peer_update(self._require_raft_core(), now)
             if peer_update is not None:
                 self.outbox.append((LINKS, peer_update))
         if output.write is not None:
@@ -388,12 +390,12 @@ class Consensus(Handler):
             and node_id not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
         ):
             self._deferrable_message_count += 1
-            self._flush_kv_outbox_at = min(self._flush_kv_outbox_at, now + APPLY_DELAY_MS)
+            self._kv_outbox_flush_deadline = min(self._kv_outbox_flush_deadline, now + MAX_APPLY_DELAY_MS)
 
     def _send(self, receiver: int, message: peer.Message) -> None:
-        self._send_in_term(receiver, self._require_core().term, message)
+        self._send_with_term(receiver, self._require_raft_core().term, message)
 
-    def _send_in_term(self, receiver: int, term: int, message: peer.Message) -> None:
+    def _send_with_term(self, receiver: int, term: int, message: peer.Message) -> None:
         identity = self._identity
         header = peer.Header(identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch)
         self.outbox.append((LINKS, ToPeer(header, message)))
@@ -401,8 +403,8 @@ class Consensus(Handler):
     def _on_role_change(self, role: local.Role, now: int) -> None:
         log_fields = {"role": role.role, "term": role.term, "leader": role.leader_id}
         log.info("role=%s term=%d leader=%d", *log_fields.values(), extra={"fields": log_fields})
-        self._elections.on_role_change(self._require_core(), role, now)
-        self._round_trips.clear_recent()
+        self._elections.on_role_change(self._require_raft_core(), role, now)
+        self._round_trips.clear_recent_samples()
 
     def _diagnostics(self, now: int) -> ConsensusDiagnostics:
         return {
@@ -472,11 +474,11 @@ class Consensus(Handler):
 
     def _on_member_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if type(message) in RAFT_MESSAGES:
-            if type(message) in _DIAGNOSED_MESSAGE_TYPES:
+            if type(message) in _MESSAGE_TYPES_FOR_DIAGNOSTICS:
                 self._record_diagnostics(core, header, message, now)
             core.step(header, message, now)
         elif isinstance(message, peer.SnapshotChunk | peer.SnapshotChunkReply | peer.AskSnapshot):
-            self._housekeeping_at = now
+            self._housekeeping_due_at = now
             if not self._snapshot_coordinator.on_peer_message(core, header, message, now):
                 self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.CompareLog):
@@ -512,9 +514,9 @@ class Consensus(Handler):
     def _reject_message(self, header: peer.Header) -> None:
         """Count a rejected message. If its boot epoch is outdated, notify the sender that it runs on a copy."""
         self._counters["peer_messages_refused"] += 1
-        later_epoch = self._known_nodes.newer_boot_epoch(header)
-        if later_epoch and self._core is not None:
-            self._send(header.sender, peer.LaterBoot(later_epoch))
+        newer_boot_epoch = self._known_nodes.newer_boot_epoch(header)
+        if newer_boot_epoch and self._core is not None:
+            self._send(header.sender, peer.LaterBoot(newer_boot_epoch))
 
     def _on_join(self, incoming: FromPeer, message: peer.Join, now: int) -> None:
         identity, header, core = self._identity, incoming.header, self._core
@@ -527,7 +529,7 @@ class Consensus(Handler):
         ):
             self._counters["peer_messages_refused"] += 1
             return
-        self._housekeeping_at = now
+        self._housekeeping_due_at = now
         self._member_changes.on_join(core, header.sender, header.boot_epoch, message, now)
 
     def _on_probe_reply(self, reply: FromPeer | NotRaftPort, now: int) -> None:
@@ -550,4 +552,4 @@ class Consensus(Handler):
         if not self._forwarding.on_send_failed(failure.message):
             if isinstance(failure.message, peer.SnapshotChunk):
                 self._snapshot_coordinator.on_send_failed(failure.header.receiver)
-            self._require_core().report_unreachable(failure.header.receiver, now)
+            self._require_raft_core().report_unreachable(failure.header.receiver, now)

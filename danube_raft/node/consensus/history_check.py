@@ -36,7 +36,7 @@ MAX_DEFERRED_MESSAGES = 64
 log = logging.getLogger("danube_raft.consensus")
 
 
-def _unpack_outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
+def _unpack_log_outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
     return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
 
 
@@ -59,7 +59,7 @@ class HistoryCheck:
         self._config = config
         self._outbox = outbox
         self._send = send
-        self._process_deferred = process_deferred
+        self._process_deferred_message = process_deferred
         self._on_check_restart = on_check_restart
         self._term = self._leader_id = self._leader_nonce = 0
         self._leader_contact_at = 0
@@ -67,13 +67,13 @@ class HistoryCheck:
         self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
         self._request_id = boot_nonce // 2
         """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
-        self._compare_request: peer.CompareLog | None = None
+        self._compare_log_request: peer.CompareLog | None = None
         self._retry_at = 0
         self._is_awaiting_log_writer = False
         """Whether the log-writer has yet to respond to the current request."""
         self._last_append_entries: peer.AppendEntries | None = None
         """The newest deferred AppendEntries, unless this node has rejected it."""
-        self._compared_index = 0
+        self._compared_entry_index = 0
         self.is_due = False
         """Whether `tick` has work to do."""
         self.leader_term_starts = b""
@@ -132,35 +132,35 @@ class HistoryCheck:
         self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
         self._has_passed = self._is_awaiting_log_writer = False
         self._deferred_messages.clear()
-        self._compare_request, self._last_append_entries, self._retry_at = None, None, 0
+        self._compare_log_request, self._last_append_entries, self._retry_at = None, None, 0
         self._request_id += 1
         self.leader_term_starts = b""
         self._on_check_restart()
 
-    def _is_pending(self, core: Core) -> bool:
+    def _is_check_pending(self, core: Core) -> bool:
         return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
 
     def tick(self, core: Core, now: int) -> None:
         """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
         self.is_due = False
-        if not self._is_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
+        if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
             return
         if not self._leader_nonce:
             self._compare_with_legacy_leader(core, now)
-        elif self._compare_request is None:
+        elif self._compare_log_request is None:
             self._request_log_outline(core.last_index)
         elif now >= self._retry_at:
-            self._send_request(self._compare_request, now)
+            self._send_request(self._compare_log_request, now)
 
-    def _mark_passed(self, core: Core, now: int) -> None:
+    def _mark_check_passed(self, core: Core, now: int) -> None:
         self._has_passed, self._last_append_entries = True, None
         while self._deferred_messages:
-            self._process_deferred(core, *self._deferred_messages.popleft(), now)
+            self._process_deferred_message(core, *self._deferred_messages.popleft(), now)
 
     # ---------------------------------------------------------------- comparing outlines
 
     def _request_log_outline(self, index: int) -> None:
-        self._compare_request, self._is_awaiting_log_writer = None, True
+        self._compare_log_request, self._is_awaiting_log_writer = None, True
         self._request_id += 1
         self._outbox.append((LOG, local.GetOutline(0, self._request_id, index)))
 
@@ -168,7 +168,7 @@ class HistoryCheck:
         """Send the outline of this node's log to the leader."""
         if outline.id == self._request_id:
             self._is_awaiting_log_writer = False
-            self._compare_request = peer.CompareLog(
+            self._compare_log_request = peer.CompareLog(
                 outline.id,
                 core.commit_index,
                 outline.term_starts,
@@ -176,8 +176,8 @@ class HistoryCheck:
                 outline.index,
                 outline.chain,
             )
-            if self._is_pending(core):
-                self._send_request(self._compare_request, now)
+            if self._is_check_pending(core):
+                self._send_request(self._compare_log_request, now)
 
     def _send_request(self, request: peer.CompareLog, now: int) -> None:
         self._retry_at = now + self._config.heartbeat_ms
@@ -185,14 +185,14 @@ class HistoryCheck:
 
     def on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
         """Evaluate the leader's outline. Raises HistoryConflict."""
-        request = self._compare_request
+        request = self._compare_log_request
         if (
             request is None
             or reply.id != request.id
-            or not (self._is_from_current_leader(header, now) and self._is_pending(core))
+            or not (self._is_from_current_leader(header, now) and self._is_check_pending(core))
         ):
             return
-        own_outline, leader_outline = _unpack_outline(request), _unpack_outline(reply)
+        own_outline, leader_outline = _unpack_log_outline(request), _unpack_log_outline(reply)
         if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
             raise HistoryConflict.at(conflict_index, self._leader_id)
         last_common_index = last_shared_index(own_outline, leader_outline)
@@ -200,7 +200,7 @@ class HistoryCheck:
             self._request_log_outline(last_common_index)
         else:
             self.leader_term_starts = reply.term_starts
-            self._mark_passed(core, now)
+            self._mark_check_passed(core, now)
 
     # ---------------------------------------------------------------- comparing an entry with an old leader
 
@@ -215,12 +215,12 @@ class HistoryCheck:
         ]
         index = core.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
         if shared_entries:
-            self._is_awaiting_log_writer, self._compared_index = True, shared_entries[-1].index
+            self._is_awaiting_log_writer, self._compared_entry_index = True, shared_entries[-1].index
             self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
         elif index > core.purged_index:
-            self._request_resend(core, index, now)
+            self._request_entry_resend(core, index, now)
         else:
-            self._pass_if_fully_compared(core, core.purged_index, now)
+            self._finish_check_or_request_resend(core, core.purged_index, now)
 
     def on_entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
         """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
@@ -228,18 +228,18 @@ class HistoryCheck:
             return
         self._is_awaiting_log_writer = False
         if result.differs:
-            raise HistoryConflict.at(self._compared_index, self._leader_id)
-        if self._is_pending(core):
-            self._pass_if_fully_compared(core, self._compared_index, now)
+            raise HistoryConflict.at(self._compared_entry_index, self._leader_id)
+        if self._is_check_pending(core):
+            self._finish_check_or_request_resend(core, self._compared_entry_index, now)
 
-    def _pass_if_fully_compared(self, core: Core, matching_index: int, now: int) -> None:
+    def _finish_check_or_request_resend(self, core: Core, matching_index: int, now: int) -> None:
         """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
         if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
-            self._request_resend(core, core.last_index, now)
+            self._request_entry_resend(core, core.last_index, now)
         else:
-            self._mark_passed(core, now)
+            self._mark_check_passed(core, now)
 
-    def _request_resend(self, core: Core, index: int, now: int) -> None:
+    def _request_entry_resend(self, core: Core, index: int, now: int) -> None:
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
         if self._last_append_entries is not None and now >= self._retry_at:
             # The reply is not counted, so the leader does not conclude that this node has lost entries.
@@ -287,7 +287,7 @@ class HistoryResponder:
         if core.role != "leader" or term != core.term:
             return
         conflict_index = find_conflict(
-            _unpack_outline(request), _unpack_outline(outline), request.commit_index, request.index
+            _unpack_log_outline(request), _unpack_log_outline(outline), request.commit_index, request.index
         )
         self._data_losses.record_history_check(outline.follower_id, conflict_index, now)
         reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)

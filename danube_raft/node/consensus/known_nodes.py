@@ -30,7 +30,7 @@ from danube_raft.wire.status import MemberStatus
 
 FORMER_MEMBER_LINK_TTL_MS = 5_000
 """How long the link to a former member stays open, so that the last messages can inform it of its removal."""
-TERM_JUMP_MAX = 1 << 32
+MAX_TERM_INCREASE = 1 << 32
 """No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
@@ -52,7 +52,7 @@ class KnownNodes:
     def __init__(
         self, config: Config, identity: Identity, founding_record: FoundingRecord | None, keys: NodeKeys | None = None
     ) -> None:
-        self._joining_keys = None if keys is None else keys.joining_keys
+        self._joining_node_public_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._identity = identity
@@ -65,7 +65,7 @@ class KnownNodes:
         """The newest committed configuration that another node has reported."""
         self._changed_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
-        self._unconfirmed_address_ids: set[int] = set()
+        self._ids_with_unconfirmed_address: set[int] = set()
         """The members in `_changed_addresses` that have not confirmed the new address themselves."""
         self._node_id_by_address: dict[str, int] = {}
         """By address: the ID of the node that responded there."""
@@ -98,7 +98,7 @@ class KnownNodes:
         With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
         could declare itself a member.
         """
-        if self._joining_keys is not None and address not in [
+        if self._joining_node_public_keys is not None and address not in [
             member.raft_addr for member in self.configuration.members
         ]:
             return
@@ -113,11 +113,11 @@ class KnownNodes:
         leader, and only for a member that is silent and does not respond at its configured address. The member itself
         confirms the address with Join.
         """
-        if self._joining_keys is not None:
+        if self._joining_node_public_keys is not None:
             is_at_configured_address = self._node_id_by_address.get(self._configured_address(node_id)) == node_id
             if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
                 return
-            self._unconfirmed_address_ids.add(node_id)
+            self._ids_with_unconfirmed_address.add(node_id)
         self._record_address_change(node_id, address)
 
     def record_reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
@@ -126,7 +126,7 @@ class KnownNodes:
         Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
         belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
         """
-        self._unconfirmed_address_ids.discard(node_id)
+        self._ids_with_unconfirmed_address.discard(node_id)
         latest_epoch, known_address = self._reported_addresses.get(node_id, (0, ""))
         if boot_epoch > latest_epoch:
             self._reported_addresses[node_id] = (boot_epoch, address)
@@ -157,15 +157,15 @@ class KnownNodes:
             self._revert_unconfirmed_addresses({node_id})
 
     def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
-        for node_id in node_ids & self._unconfirmed_address_ids:
+        for node_id in node_ids & self._ids_with_unconfirmed_address:
             self._changed_addresses.pop(node_id, None)
             self._have_peers_changed = True
-        self._unconfirmed_address_ids -= node_ids
+        self._ids_with_unconfirmed_address -= node_ids
 
     @property
     def addresses_to_recheck(self) -> set[str]:
         """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
-        return {self._configured_address(node_id) for node_id in self._unconfirmed_address_ids} - {""}
+        return {self._configured_address(node_id) for node_id in self._ids_with_unconfirmed_address} - {""}
 
     def connect_joining_nodes(self, joining_members: dict[int, Member]) -> None:
         """Connect to the joining nodes that are catching up with this leader."""
@@ -181,7 +181,7 @@ class KnownNodes:
             self._have_peers_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
-            self._revert_unconfirmed_addresses(self._unconfirmed_address_ids - {core.leader_id})
+            self._revert_unconfirmed_addresses(self._ids_with_unconfirmed_address - {core.leader_id})
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
         if not self._have_peers_changed and not expired_ids:
             return None
@@ -217,14 +217,17 @@ class KnownNodes:
     def is_known_key(self, public_key: str) -> bool:
         """Whether this public key belongs to a member or a potential member. Always true without a cluster key."""
         return (
-            self._joining_keys is None
-            or public_key in self._joining_keys
+            self._joining_node_public_keys is None
+            or public_key in self._joining_node_public_keys
             or public_key in [key for node_id, key in self._public_keys.items() if node_id not in self._former_members]
         )
 
     def is_authenticated(self, incoming: FromPeer) -> bool:
         """Whether a message arrived over a connection authenticated with its sender's node key."""
-        return self._joining_keys is None or self._public_keys.get(incoming.header.sender) == incoming.public_key
+        return (
+            self._joining_node_public_keys is None
+            or self._public_keys.get(incoming.header.sender) == incoming.public_key
+        )
 
     def admit_message(self, core: Core, incoming: FromPeer, now: int) -> bool:
         """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
@@ -234,9 +237,9 @@ class KnownNodes:
             or header.receiver != identity.node_id
             or header.sender not in self.addresses
             or header.boot_epoch < self._boot_epochs.get(header.sender, 0)
-            or header.term > core.term + TERM_JUMP_MAX
-            or (self._joining_keys is not None and not self.is_authenticated(incoming))
-            or (header.sender in self._former_members and not self._can_former_member_send(core, incoming))
+            or header.term > core.term + MAX_TERM_INCREASE
+            or (self._joining_node_public_keys is not None and not self.is_authenticated(incoming))
+            or (header.sender in self._former_members and not self._should_accept_former_member(core, incoming))
         ):
             return False
         self._last_message_at[header.sender] = now
@@ -246,7 +249,7 @@ class KnownNodes:
         self._boot_epochs[header.sender] = header.boot_epoch
         return True
 
-    def _can_former_member_send(self, core: Core, incoming: FromPeer) -> bool:
+    def _should_accept_former_member(self, core: Core, incoming: FromPeer) -> bool:
         """Whether to accept a message from a former member.
 
         A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
@@ -265,18 +268,22 @@ class KnownNodes:
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
-        return node_id == self._identity.node_id or self._is_recent(self._last_two_way_contact_at.get(node_id), now)
+        return node_id == self._identity.node_id or self._is_recent_contact(
+            self._last_two_way_contact_at.get(node_id), now
+        )
 
     def is_silent(self, node_id: int, now: int) -> bool:
         """Whether the node has sent nothing at all within an election timeout."""
-        return node_id != self._identity.node_id and not self._is_recent(self._last_message_at.get(node_id), now)
+        return node_id != self._identity.node_id and not self._is_recent_contact(
+            self._last_message_at.get(node_id), now
+        )
 
     def silent_ms(self, node_id: int, now: int) -> int | None:
         """Return the time since the node's last message; None if it has sent none since this process started."""
         contact_at = self._last_message_at.get(node_id)
         return None if contact_at is None else now - contact_at
 
-    def _is_recent(self, contact_at: int | None, now: int) -> bool:
+    def _is_recent_contact(self, contact_at: int | None, now: int) -> bool:
         return contact_at is not None and now - contact_at <= self._config.election_min_ms
 
     # ---------------------------------------------------------------- human-readable reports
@@ -298,14 +305,14 @@ class KnownNodes:
 
     def describe_silent_members(self, now: int) -> str:
         """Name the members that have been silent for an election timeout; empty if there are none."""
-        silent_names = [
+        silent_member_names = [
             self.describe_node(member.node_id)
             for member in self.configuration.members
             if member.node_id != self._identity.node_id
             and now - self._last_message_at.get(member.node_id, -self._config.election_max_ms)
             >= self._config.election_max_ms
         ]
-        return " and ".join(silent_names)
+        return " and ".join(silent_member_names)
 
     def describe_data_loss(self) -> str:
         """A sentence that names the members at whose address an empty node responds; empty if there is none."""
@@ -351,21 +358,21 @@ log = logging.getLogger("danube_raft.consensus")
 class LeaderlessLogger:
     """Logs the members that a leaderless node is waiting for.
 
-    The first line follows after `FIRST_LOG_DELAY_MS` without a leader, the next ones every `LOG_INTERVAL_MS`. `log_at`
-    is when the next one is due; NEVER while there is a leader.
+    The first line follows after `FIRST_LOG_DELAY_MS` without a leader, the next ones every `LOG_INTERVAL_MS`.
+    `next_warning_at` is when the next one is due; NEVER while there is a leader.
     """
 
     def __init__(self, nodes: KnownNodes) -> None:
-        self.log_at = NEVER
+        self.next_warning_at = NEVER
         self._nodes = nodes
 
     def tick(self, core: Core, now: int) -> None:
         if core.leader_id:
-            self.log_at = NEVER
-        elif self.log_at == NEVER:
-            self.log_at = now + FIRST_LOG_DELAY_MS
-        elif now >= self.log_at:
-            self.log_at = now + LOG_INTERVAL_MS
+            self.next_warning_at = NEVER
+        elif self.next_warning_at == NEVER:
+            self.next_warning_at = now + FIRST_LOG_DELAY_MS
+        elif now >= self.next_warning_at:
+            self.next_warning_at = now + LOG_INTERVAL_MS
             silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
             reason = f"waiting for {silent_members} to respond" if silent_members else "an election is in progress"
             log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

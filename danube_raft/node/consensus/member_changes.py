@@ -36,10 +36,12 @@ JOIN_TIMEOUT_MS = 3_000
 """The leader stops replicating to a joining node that has sent no Join for this long."""
 CATCH_UP_CHECK_INTERVAL_MS = 50
 """How often the leader checks whether a joining node has caught up."""
-ADDRESS_CONFLICT_DELAY_MS = 4_000
+ADDRESS_CONFLICT_GRACE_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
 
-NEW_LEADER_MESSAGE = "the change was not started: the new leader is waiting for responses from members; retry shortly"
+LEADER_NOT_READY_MESSAGE = (
+    "the change was not started: the new leader is waiting for responses from members; retry shortly"
+)
 LEADER_LEAVING_MESSAGE = "the change was not started: the leader is transferring leadership; retry shortly"
 
 log = logging.getLogger("danube_raft.members")
@@ -62,9 +64,9 @@ class JoiningNode:
         """Whether the node keeps up, meaning that its last catch-up round took at most an election timeout."""
         if match_index < self._catch_up_target_index:
             return False
-        was_round_fast = now - self._catch_up_round_started_at <= max_round_ms
+        was_round_within_time_limit = now - self._catch_up_round_started_at <= max_round_ms
         self._catch_up_target_index, self._catch_up_round_started_at = last_index, now
-        return was_round_fast
+        return was_round_within_time_limit
 
     def replaced_members(self, core: Core) -> list[Member]:
         """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
@@ -169,7 +171,7 @@ class MemberChanges:
                 if not is_member:
                     core.set_joining(node_id, now, is_joining=False)
             elif replaced_member := self._find_live_replaced_member(core, node, now):
-                if now - node.first_join_at > ADDRESS_CONFLICT_DELAY_MS:
+                if now - node.first_join_at > ADDRESS_CONFLICT_GRACE_MS:
                     self._record_blocked_reason(
                         node,
                         f"node {replaced_member.node_id} still responds at {replaced_member.raft_addr}: "
@@ -255,8 +257,8 @@ class MemberChanges:
             self._check_quorum_reachable(core, members, now)
         wall_ms = self._wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
-        history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
-        rejection = core.change_membership(Configuration(members, (), history), wall_ms, now)
+        membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
+        rejection = core.change_membership(Configuration(members, (), membership_history), wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
         for change in change_records:
@@ -275,7 +277,7 @@ class MemberChanges:
         quorum = len(voters) // 2 + 1
         if len(reachable_voters) < quorum:
             if core.is_awaiting_first_acks(now):
-                raise NoLeader(NEW_LEADER_MESSAGE)
+                raise NoLeader(LEADER_NOT_READY_MESSAGE)
             unreachable_names = [
                 self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable_voters
             ]
@@ -301,7 +303,7 @@ def _rejection_error(rejection: Rejection) -> DanubeRaftError:
     if rejection.reason == "changing":
         return MembersChanging("another membership change is in progress; try again when it has finished")
     if rejection.reason == "not-ready":
-        return NoLeader(NEW_LEADER_MESSAGE)
+        return NoLeader(LEADER_NOT_READY_MESSAGE)
     if rejection.reason == TRANSFERRING:
         return NoLeader(LEADER_LEAVING_MESSAGE)
     return NoLeader("this node is no longer the leader; try again")

@@ -24,7 +24,7 @@ from danube_raft.errors import (
 )
 from danube_raft.node.boot import Identity
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.member_changes import LEADER_LEAVING_MESSAGE, NEW_LEADER_MESSAGE, MemberChanges
+from danube_raft.node.consensus.member_changes import LEADER_LEAVING_MESSAGE, LEADER_NOT_READY_MESSAGE, MemberChanges
 from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber, ProbeResult
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
@@ -66,7 +66,7 @@ class MemberRequests:
         try:
             op = _parse_request(request)
             if isinstance(op, ChangeMembersOp):
-                return 0, self._serve_change(core, op, now)
+                return 0, self._serve_membership_change(core, op, now)
             if isinstance(op, MembersOp):
                 members = self._nodes.member_statuses(core, now)
                 return 0, op.result_to_wire(MembersResult(members, is_leader_view=core.role == "leader"))
@@ -76,7 +76,7 @@ class MemberRequests:
         _, committed_configuration = core.committed_configuration
         return 0, committed_configuration.history
 
-    def _serve_change(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
+    def _serve_membership_change(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
         if core.role != "leader":
             raise NoLeader("no leader is known; try again shortly")
         if op.action == "add":
@@ -108,8 +108,8 @@ class MemberRequests:
                     WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else "",
                 )
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
-        target_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
-        if member.kind == target_kind:
+        target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
+        if member.kind == target_member_kind:
             return _build_response(
                 member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
             )
@@ -117,8 +117,8 @@ class MemberRequests:
         if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
             return _build_response(member.node_id, member.raft_addr, "waiting for it to catch up", lag_entries)
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
-        if target_kind is not None:
-            new_members.append(member._replace(kind=target_kind))
+        if target_member_kind is not None:
+            new_members.append(member._replace(kind=target_member_kind))
         change = MemberChangeRecord(
             0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, "by an operator"
         )
@@ -143,7 +143,7 @@ class MemberRequests:
             )
         if rejection is not None:
             if core.is_awaiting_first_acks(now):
-                raise NoLeader(NEW_LEADER_MESSAGE)
+                raise NoLeader(LEADER_NOT_READY_MESSAGE)
             message_prefix = f"{node} cannot" if node else "no other member can"
             raise Rejected(
                 f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
@@ -160,7 +160,7 @@ class MemberRequests:
         """Invite the node at `address`, and report its progress."""
         member = self._find_member(core, address)
         if member is not None:
-            return self._complete_add(
+            return self._finish_adding_member(
                 core, member, address, member_to_replace, as_learner=as_learner, force=force, now=now
             )
         joining_nodes = self._member_changes.joining_nodes.values()
@@ -184,17 +184,17 @@ class MemberRequests:
             if result and now - result.received_at <= REPLY_MAX_AGE_MS
         }
         if address not in recent_probe_results:
-            return self._respond_for_silent_address(core, address)
-        info = self._validate_new_node(address, recent_probe_results.pop(address))
-        self._check_seeds(info, recent_probe_results)
-        self._member_changes.invited_addresses[info.node_id] = address
-        if info.cluster_id != self._identity.cluster_id:
+            return self._handle_unresponsive_address(core, address)
+        new_node_info = self._validate_new_node(address, recent_probe_results.pop(address))
+        self._check_seeds(new_node_info, recent_probe_results)
+        self._member_changes.invited_addresses[new_node_info.node_id] = address
+        if new_node_info.cluster_id != self._identity.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
             invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
-            self._prober.send(address, info.node_id, invitation)
-        return _build_response(info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
+            self._prober.send(address, new_node_info.node_id, invitation)
+        return _build_response(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
-    def _respond_for_silent_address(self, core: Core, address: str) -> MemberChangeProgress:
+    def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
         for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
             if invited_address == address and not was_removed(node_id, core.configuration):
@@ -206,7 +206,7 @@ class MemberRequests:
             "and with this cluster's addresses as seed nodes",
         )
 
-    def _complete_add(
+    def _finish_adding_member(
         self,
         core: Core,
         member: Member,
@@ -264,9 +264,9 @@ def _parse_request(request: WireArray) -> Operation[Any]:
     name, *supplied_values = request
     if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp)]:
         raise InvalidArgument("the leader does not support this request; it may be running an older version")
-    declaration = OPERATIONS[name]
-    op = declaration.parse(tuple(supplied_values[: len(declaration.arguments)]))
-    for argument, value in zip(declaration.arguments, op, strict=True):
+    operation_declaration = OPERATIONS[name]
+    op = operation_declaration.parse(tuple(supplied_values[: len(operation_declaration.arguments)]))
+    for argument, value in zip(operation_declaration.arguments, op, strict=True):
         argument.check(argument.name, value)
     return op
 

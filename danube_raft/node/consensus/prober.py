@@ -31,8 +31,8 @@ class NodeProber:
     def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
         self._identity = identity
         self._outbox = outbox
-        self._probed_at: dict[str, int] = {}
-        self._results: dict[str, ProbeResult] = {}
+        self._last_probe_time_by_address: dict[str, int] = {}
+        self._probe_results_by_address: dict[str, ProbeResult] = {}
 
     def probe(self, address: str) -> None:
         self.send(address, 0, peer.GetNodeInfo(1))
@@ -44,14 +44,14 @@ class NodeProber:
 
     def poll(self, address: str, now: int) -> ProbeResult | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""
-        if len(self._probed_at) > CACHED_ADDRESSES_MAX:
-            self._probed_at.clear()
-            self._results.clear()
-        if now - self._probed_at.get(address, -PROBE_INTERVAL_MS) >= PROBE_INTERVAL_MS:
-            self._probed_at[address] = now
+        if len(self._last_probe_time_by_address) > CACHED_ADDRESSES_MAX:
+            self._last_probe_time_by_address.clear()
+            self._probe_results_by_address.clear()
+        if now - self._last_probe_time_by_address.get(address, -PROBE_INTERVAL_MS) >= PROBE_INTERVAL_MS:
+            self._last_probe_time_by_address[address] = now
             self.probe(address)
-        return self._results.get(address)
+        return self._probe_results_by_address.get(address)
 
     def record_reply(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
-        if address in self._probed_at:
-            self._results[address] = ProbeResult(now, None if isinstance(info, NotRaftPort) else info)
+        if address in self._last_probe_time_by_address:
+            self._probe_results_by_address[address] = ProbeResult(now, None if isinstance(info, NotRaftPort) else info)

@@ -58,8 +58,8 @@ class SnapshotCoordinator:
     ) -> None:
         self._outbox = outbox
         self._send = send
-        self._retention = Retention(config)
-        self.record_committed = self._retention.record_committed
+        self._log_retention = Retention(config)
+        self.record_committed = self._log_retention.record_committed
         self._sender = SnapshotSender(config, outbox, send, describe_node)
         self.bytes_left_to_send = self._sender.bytes_left_to_send
         self.on_send_failed = self._sender.on_send_failed
@@ -68,8 +68,8 @@ class SnapshotCoordinator:
         self._has_kv_state = True
         """Whether the kv-server has a state, or a snapshot to load."""
         self._diverged_index = 0
-        self._request_snapshot_at = 0
-        self._has_kv_listed_snapshots = False
+        self._next_snapshot_request_at = 0
+        self._has_received_snapshot_list = False
         self._local_snapshots: local.SnapshotsFound | None = None
         self._startup_snapshot_index: int | None = None
         self._should_purge_log = False
@@ -78,7 +78,7 @@ class SnapshotCoordinator:
     @property
     def newest_index(self) -> int:
         """Last index of this node's newest snapshot; 0: it has none."""
-        newest_snapshot = self._retention.newest_snapshot
+        newest_snapshot = self._log_retention.newest_snapshot
         return 0 if newest_snapshot is None else newest_snapshot.index
 
     @property
@@ -91,11 +91,13 @@ class SnapshotCoordinator:
         self._choose_startup_snapshot(core)
         if not self._has_kv_state:
             self._load_or_request_snapshot(core, now)
-        install_point = self._receiver.install(core, now) if is_kv_state_loaded or not self._has_kv_state else None
-        if install_point is not None:
-            self._outbox.append((LOG, install_point._replace(term_starts=leader_term_starts)))
+        snapshot_install_request = (
+            self._receiver.install(core, now) if is_kv_state_loaded or not self._has_kv_state else None
+        )
+        if snapshot_install_request is not None:
+            self._outbox.append((LOG, snapshot_install_request._replace(term_starts=leader_term_starts)))
         self._sender.tick(
-            core.progress_states, core.match_indexes, self._retention.newest_snapshot, core.purged_index, now
+            core.progress_states, core.match_indexes, self._log_retention.newest_snapshot, core.purged_index, now
         )
         pinned_index = self._sender.pinned_index(now)
         if self._should_purge_log or pinned_index != self._log_pin_index:
@@ -118,22 +120,22 @@ class SnapshotCoordinator:
         return (
             self._sender.next_timer()
             if self._has_kv_state or not _can_request_snapshot(core)
-            else self._request_snapshot_at
+            else self._next_snapshot_request_at
         )
 
     # ---------------------------------------------------------------- kv-server
 
     def on_kv_message(self, core: Core | None, message: local.Message) -> None:
         if isinstance(message, local.SnapshotsFound):
-            self._has_kv_listed_snapshots = True
+            self._has_received_snapshot_list = True
             self._local_snapshots = message
         elif isinstance(message, local.SnapshotDone):
             assert core is not None, "the kv-server must load a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
-            if message.index >= core.purged_index and self._retention.add_snapshot(message):
+            if message.index >= core.purged_index and self._log_retention.add_snapshot(message):
                 self._should_purge_log = True
         elif isinstance(message, local.SnapshotUnusable):
-            self._retention.discard_snapshot(message.index, message.term)
+            self._log_retention.discard_snapshot(message.index, message.term)
             self._sender.discard_snapshot(message.index, message.term)
         elif isinstance(message, local.GetChain):
             assert core is not None, "the kv-server has applied that entry"
@@ -199,8 +201,8 @@ class SnapshotCoordinator:
         snapshot = self._receiver.take_snapshot_matching_log(core)
         if snapshot is not None:
             self._load_initial_snapshot(local.SnapshotInstalled(snapshot.index, snapshot.term))
-        elif _can_request_snapshot(core) and now >= self._request_snapshot_at:
-            self._request_snapshot_at = now + SNAPSHOT_REQUEST_INTERVAL_MS
+        elif _can_request_snapshot(core) and now >= self._next_snapshot_request_at:
+            self._next_snapshot_request_at = now + SNAPSHOT_REQUEST_INTERVAL_MS
             self._send(core.leader_id, peer.AskSnapshot(self._min_snapshot_index(core)))
 
     def _min_snapshot_index(self, core: Core) -> int:
@@ -230,7 +232,7 @@ class SnapshotCoordinator:
         reply = self._receiver.finish_install(core)
         if reply is None:
             return None
-        self._retention.record_install(reply.index)
+        self._log_retention.record_install(reply.index)
         self._reply_to_leader(core, reply)
         installed_snapshot = local.SnapshotInstalled(reply.index, reply.last_term)
         if self._has_kv_state:
@@ -245,22 +247,22 @@ class SnapshotCoordinator:
     def _purge_log(self, core: Core, pinned_index: int | None, now: int) -> None:
         if core.passive:
             return
-        target_index = self._retention.purge_target(pinned_index)
+        target_index = self._log_retention.purge_target_index(pinned_index)
         index = min(target_index, core.applied_index)
         # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
         self._should_purge_log = index < target_index
         if index <= core.purged_index:
             return
         configuration = pack_configuration(core.configuration_at(index))
-        self._outbox.append((LOG, local.Purge(index, self._retention.cluster_time_at(index), configuration)))
+        self._outbox.append((LOG, local.Purge(index, self._log_retention.cluster_time_at(index), configuration)))
         core.purge(index, now)
-        self._retention.record_purge(index)
+        self._log_retention.record_purge(index)
 
     # ---------------------------------------------------------------- peers
 
     def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a chunk, a chunk reply or a snapshot request. Returns False if the message was rejected."""
-        if header.term != core.term or not self._has_kv_listed_snapshots:
+        if header.term != core.term or not self._has_received_snapshot_list:
             return False
         if isinstance(message, peer.SnapshotChunkReply):
             self._sender.on_reply(header, message, now)
@@ -273,12 +275,12 @@ class SnapshotCoordinator:
             return True
         assert isinstance(message, peer.SnapshotChunk)
         required_index = None if self._has_kv_state else self._min_snapshot_index(core)
-        job_or_reply = self._receiver.on_chunk(core, header.sender, message, now, required_index)
-        if isinstance(job_or_reply, local.StageChunk):
-            self._outbox.append((LOG, job_or_reply))
+        stage_request_or_reply = self._receiver.on_chunk(core, header.sender, message, now, required_index)
+        if isinstance(stage_request_or_reply, local.StageChunk):
+            self._outbox.append((LOG, stage_request_or_reply))
         else:
-            self._reply_to_leader(core, job_or_reply)
-        return job_or_reply is not None
+            self._reply_to_leader(core, stage_request_or_reply)
+        return stage_request_or_reply is not None
 
 
 def _can_request_snapshot(core: Core) -> bool:
@@ -286,7 +288,7 @@ def _can_request_snapshot(core: Core) -> bool:
     return core.leader_id != 0 and not core.passive
 
 
-SIZE_CHECKPOINTS_PER_TAIL = 64
+SIZE_SAMPLES_PER_LOG_TAIL = 64
 
 
 class _LogSizeCheckpoint(NamedTuple):
@@ -317,7 +319,7 @@ class Retention:
         self._config = config
         self.newest_snapshot: SnapshotDone | None = None
         self.older_snapshot: SnapshotDone | None = None
-        self._checkpoint_interval_bytes = max(config.snapshot_tail_bytes // SIZE_CHECKPOINTS_PER_TAIL, 1)
+        self._checkpoint_interval_bytes = max(config.snapshot_tail_bytes // SIZE_SAMPLES_PER_LOG_TAIL, 1)
         self._committed_bytes = 0
         self._size_checkpoints: deque[_LogSizeCheckpoint] = deque()
 
@@ -358,14 +360,14 @@ class Retention:
         while len(self._size_checkpoints) > 1 and self._size_checkpoints[1].entry_index <= index:
             self._size_checkpoints.popleft()
 
-    def purge_target(self, pinned_index: int | None) -> int:
+    def purge_target_index(self, pinned_index: int | None) -> int:
         """The index up to which the log is no longer needed; 0: all of it is needed.
 
         `pinned_index`: the last index of the oldest snapshot that is being sent.
         """
         if self.newest_snapshot is None or self.older_snapshot is None:
             return 0
-        target_index = min(self.older_snapshot.index, self._tail_start_index(self.newest_snapshot.index))
+        target_index = min(self.older_snapshot.index, self._retained_log_start_index(self.newest_snapshot.index))
         if (
             pinned_index is not None
             and self._committed_bytes - self._log_bytes_up_to(pinned_index) <= self._config.snapshot_pin_bytes
@@ -381,15 +383,19 @@ class Retention:
         older_snapshot = self.older_snapshot
         return older_snapshot.stamp_ms if older_snapshot is not None and older_snapshot.index <= index else 0
 
-    def _tail_start_index(self, index: int) -> int:
-        start_by_count = index - self._config.snapshot_tail_entries
-        end_bytes = self._log_bytes_up_to(index)
-        starts_by_size = [
+    def _retained_log_start_index(self, index: int) -> int:
+        start_index_by_entry_count = index - self._config.snapshot_tail_entries
+        log_bytes_up_to_index = self._log_bytes_up_to(index)
+        start_indexes_by_size = [
             checkpoint_index
             for checkpoint_index, total_bytes in self._size_checkpoints
-            if end_bytes - total_bytes >= self._config.snapshot_tail_bytes and checkpoint_index <= index
+            if log_bytes_up_to_index - total_bytes >= self._config.snapshot_tail_bytes and checkpoint_index <= index
         ]
-        return max(start_by_count, starts_by_size[-1]) if starts_by_size else start_by_count
+        return (
+            max(start_index_by_entry_count, start_indexes_by_size[-1])
+            if start_indexes_by_size
+            else start_index_by_entry_count
+        )
 
     def _log_bytes_up_to(self, index: int) -> int:
         """Bytes of the log up to `index`, or up to the last mark before it."""

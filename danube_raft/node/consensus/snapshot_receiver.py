@@ -33,17 +33,17 @@ class SnapshotReceiver:
 
     def __init__(self, describe_node: Callable[[int], str]) -> None:
         self._describe_node = describe_node
-        self._arriving_snapshot: SnapshotDone | None = None
+        self._incoming_snapshot: SnapshotDone | None = None
         """The leader's snapshot, as each of its chunks describes it."""
         self.is_complete = False
-        """Whether `_arriving_snapshot` is complete, verified and on disk, and waits to be installed."""
+        """Whether `_incoming_snapshot` is complete, verified and on disk, and waits to be installed."""
         self._installing_snapshot: SnapshotDone | None = None
         self._started_at = 0
 
     @property
     def arriving_index(self) -> int:
         """Last index of the snapshot that is arriving or being installed; 0: none."""
-        snapshot = self._installing_snapshot or self._arriving_snapshot
+        snapshot = self._installing_snapshot or self._incoming_snapshot
         return 0 if snapshot is None else snapshot.index
 
     def on_chunk(
@@ -74,8 +74,8 @@ class SnapshotReceiver:
             stamp_ms=chunk.stamp_ms,
             configuration=chunk.configuration,
         )
-        if snapshot != self._arriving_snapshot:
-            self._arriving_snapshot, self.is_complete, self._started_at = snapshot, False, now
+        if snapshot != self._incoming_snapshot:
+            self._incoming_snapshot, self.is_complete, self._started_at = snapshot, False, now
             log.info(
                 "receiving the snapshot at index %d (%d bytes) from %s",
                 chunk.index,
@@ -94,11 +94,11 @@ class SnapshotReceiver:
 
     def abandon(self) -> None:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
-        self._arriving_snapshot, self.is_complete = None, False
+        self._incoming_snapshot, self.is_complete = None, False
 
     def on_chunk_staged(self, staged_chunk: local.ChunkStaged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
-        snapshot = self._arriving_snapshot
+        snapshot = self._incoming_snapshot
         if snapshot is None or (staged_chunk.index, staged_chunk.term) != (snapshot.index, snapshot.term):
             return None
         self.is_complete = staged_chunk.complete
@@ -109,7 +109,7 @@ class SnapshotReceiver:
 
         There is nothing to install in the log then.
         """
-        snapshot = self._arriving_snapshot
+        snapshot = self._incoming_snapshot
         if (
             snapshot is None
             or not self.is_complete
@@ -117,15 +117,15 @@ class SnapshotReceiver:
             or not core.has_durable_entry(snapshot.index, snapshot.term)
         ):
             return None
-        self._arriving_snapshot, self.is_complete = None, False
+        self._incoming_snapshot, self.is_complete = None, False
         return snapshot
 
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
         """Install a complete snapshot if it is still needed. The caller has taken the core's output."""
-        snapshot = self._arriving_snapshot
+        snapshot = self._incoming_snapshot
         if snapshot is None or not self.is_complete or core.is_installing_snapshot:
             return None
-        self._arriving_snapshot, self.is_complete = None, False
+        self._incoming_snapshot, self.is_complete = None, False
         configuration = unpack_configuration(snapshot.configuration)
         write_seq = core.install_snapshot(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
         if write_seq is None:

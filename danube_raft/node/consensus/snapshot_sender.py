@@ -99,13 +99,13 @@ class SnapshotSender:
         self._transfers: dict[int, SnapshotTransfer] = {}
         self._snapshot_requests: dict[int, _SnapshotRequest] = {}
         """By peer: its latest request."""
-        self._log_pins: dict[int, tuple[int, int]] = {}
+        self._log_retention_pins: dict[int, tuple[int, int]] = {}
         """By peer, after its transfer: the index after which it needs the log, and how long the log is kept."""
 
     @property
     def is_busy(self) -> bool:
         """Whether there is a transfer, a request for one, or a pin."""
-        return bool(self._transfers or self._snapshot_requests or self._log_pins)
+        return bool(self._transfers or self._snapshot_requests or self._log_retention_pins)
 
     def bytes_left_to_send(self, peer_id: int) -> int | None:
         """Return the bytes left to send to this peer; None if there is no transfer to it."""
@@ -119,11 +119,13 @@ class SnapshotSender:
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
-        max_pin_ms = self._config.snapshot_pin_ms
+        max_log_retention_ms = self._config.snapshot_pin_ms
         pinned_indexes = [
-            transfer.snapshot.index for transfer in self._transfers.values() if now - transfer.started_at < max_pin_ms
+            transfer.snapshot.index
+            for transfer in self._transfers.values()
+            if now - transfer.started_at < max_log_retention_ms
         ]
-        pinned_indexes += [index for index, expires_at in self._log_pins.values() if now < expires_at]
+        pinned_indexes += [index for index, expires_at in self._log_retention_pins.values() if now < expires_at]
         return min(pinned_indexes, default=None)
 
     def record_request(self, peer_id: int, index: int, now: int) -> None:
@@ -162,15 +164,15 @@ class SnapshotSender:
         """
         if newest_snapshot is None:
             self._transfers.clear()
-            self._log_pins.clear()
+            self._log_retention_pins.clear()
             return
         peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot, now)
         for peer_id in [peer_id for peer_id in self._transfers if peer_id not in peer_ids]:
             self._finish_transfer(peer_id, now)
         newest_index = newest_snapshot.index
-        self._log_pins = {
-            peer_id: log_pin
-            for peer_id, log_pin in self._log_pins.items()
+        self._log_retention_pins = {
+            peer_id: log_retention_pin
+            for peer_id, log_retention_pin in self._log_retention_pins.items()
             if match_indexes.get(peer_id, newest_index) < newest_index
         }
         for peer_id in peer_ids:
@@ -187,7 +189,7 @@ class SnapshotSender:
             ):
                 continue
             if not chunk.data:
-                self._verify_and_back_off(transfer, now)
+                self._verify_snapshot_and_back_off(transfer, now)
                 continue
             transfer.pending_read_offsets.discard(chunk.offset)
             self._send(peer_id, peer.SnapshotChunk(*transfer.snapshot, chunk.offset, chunk.data))
@@ -215,7 +217,7 @@ class SnapshotSender:
                 self._describe_node(sender),
                 reply.index,
             )
-            self._verify_and_back_off(transfer, now)
+            self._verify_snapshot_and_back_off(transfer, now)
         elif reply.offset < transfer.acked_offset:
             # The receiver has lost its partial snapshot, for example in a restart.
             transfer.rewind(max(reply.offset, 0), window=0)
@@ -239,7 +241,7 @@ class SnapshotSender:
             if not transfer.is_for_snapshot(index, term)
         }
 
-    def _verify_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
+    def _verify_snapshot_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
         """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.rewind(0, window=0)
         transfer.resend_at = now + max(self._resend_timeout_ms, self._config.snapshot_backoff_max_ms)
@@ -267,7 +269,7 @@ class SnapshotSender:
             transfer.resend_at = now + self._resend_timeout_ms
 
     def _start_transfer(self, peer_id: int, snapshot: local.SnapshotDone, now: int) -> None:
-        self._log_pins.pop(peer_id, None)
+        self._log_retention_pins.pop(peer_id, None)
         previous_transfer = self._transfers.get(peer_id)
         transfer = self._transfers[peer_id] = SnapshotTransfer(snapshot, now)
         if previous_transfer is not None and not previous_transfer.boot_epoch:
@@ -284,7 +286,10 @@ class SnapshotSender:
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
         elapsed_ms = now - transfer.started_at
-        self._log_pins[peer_id] = (transfer.snapshot.index, transfer.started_at + self._config.snapshot_pin_ms)
+        self._log_retention_pins[peer_id] = (
+            transfer.snapshot.index,
+            transfer.started_at + self._config.snapshot_pin_ms,
+        )
         if transfer.is_installed:
             log.info(
                 "%s installed the snapshot at index %d after %d ms",

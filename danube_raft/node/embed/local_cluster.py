@@ -52,21 +52,21 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
     path = directory / "cluster.json"
     try:
         stored_plan = json.loads(path.read_text())
-        previous_plan = ClusterPlan(stored_plan["nodes"], stored_plan["base_port"])
+        stored_or_default_plan = ClusterPlan(stored_plan["nodes"], stored_plan["base_port"])
     except FileNotFoundError:
-        previous_plan = default
+        stored_or_default_plan = default
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise errors.ConfigInvalid(f"{path} cannot be read: {error}") from None
-    plan = ClusterPlan(nodes or previous_plan.nodes, base_port or previous_plan.base_port)
+    plan = ClusterPlan(nodes or stored_or_default_plan.nodes, base_port or stored_or_default_plan.base_port)
     port_count = PORTS_PER_NODE * plan.nodes
     if plan.base_port + port_count > 65_536:
         raise errors.ConfigInvalid(
             f"--base-port {plan.base_port}: the cluster needs {port_count} ports, and the last port is 65535"
         )
-    if plan != previous_plan and has_data(directory):
+    if plan != stored_or_default_plan and has_data(directory):
         raise errors.ConfigInvalid(
-            f"{directory} contains a cluster that was created with --nodes {previous_plan.nodes} --base-port "
-            f"{previous_plan.base_port}: omit these options, or choose another directory"
+            f"{directory} contains a cluster that was created with --nodes {stored_or_default_plan.nodes} --base-port "
+            f"{stored_or_default_plan.base_port}: omit these options, or choose another directory"
         )
     try:
         directory.mkdir(parents=True, exist_ok=True)

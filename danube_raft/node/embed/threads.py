@@ -47,7 +47,7 @@ class ThreadedNode:
         self._config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
-        self._stop_writer, self._stop_reader = socket.socketpair()
+        self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
         self._startup_finished = threading.Event()
         self._supervisor_thread: threading.Thread | None = None
         self._last_progress_at = 0.0
@@ -76,18 +76,20 @@ class ThreadedNode:
     def stop(self) -> None:
         """Stop the node and wait until all its threads have exited. Idempotent."""
         if self._supervisor_thread is not None:
-            self._stop_writer.close()
+            self._stop_signal_write_socket.close()
             self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
             assert not self._supervisor_thread.is_alive(), "the node's threads did not exit"
             self._supervisor_thread = None
-            self._stop_reader.close()
+            self._stop_signal_read_socket.close()
 
     def _run(self) -> None:
         try:
             check_libzmq()
             cluster_keys = read_cluster_keys(self._config)
             with locked_data_dir(self._config, inheritable=False) as data_dir:
-                if ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),), cluster_keys=cluster_keys):
+                if ensure_cluster(
+                    self._config, data_dir, (self._stop_signal_read_socket.fileno(),), cluster_keys=cluster_keys
+                ):
                     self._serve(next_boot(self._config, data_dir, cluster_keys))
                     for error in self._errors:
                         if isinstance(error, RaftStateLost):
@@ -122,7 +124,7 @@ class ThreadedNode:
     def _monitor(self, edges: dict[str, LocalEdge]) -> None:
         """Wait until the application stops the node or a thread exits."""
         poller = zmq.Poller()
-        poller.register(self._stop_reader.fileno(), zmq.POLLIN)
+        poller.register(self._stop_signal_read_socket.fileno(), zmq.POLLIN)
         for edge in edges.values():
             poller.register(edge.socket, zmq.POLLIN)
         unready_processes, applied_index = set(PROCESSES), 0
@@ -139,17 +141,24 @@ class ThreadedNode:
                             self._record_progress()
             if not unready_processes:
                 self._startup_finished.set()
-            if self._stop_reader.fileno() in events:
+            if self._stop_signal_read_socket.fileno() in events:
                 return
 
     def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any]) -> None:
         endpoints: dict[str, Endpoint] = {}
         edge_address = inproc_address(f"node-{boot.identity.node_id}")
-        port_context: zmq.Context[Any] = zmq.Context()
+        network_zmq_context: zmq.Context[Any] = zmq.Context()
         try:
             with _HANDLER_BUILD_LOCK:
                 handler = build_handler(
-                    name, boot, context, port_context, edge_address, endpoints, False, on_progress=self._record_progress
+                    name,
+                    boot,
+                    context,
+                    network_zmq_context,
+                    edge_address,
+                    endpoints,
+                    False,
+                    on_progress=self._record_progress,
                 )
             with contextlib.closing(handler):
                 Loop(handler, endpoints, self._config).run()
@@ -162,4 +171,4 @@ class ThreadedNode:
                 self._errors.append(unexpected_error)
             for endpoint in endpoints.values():
                 endpoint.close()
-            close_context(port_context)
+            close_context(network_zmq_context)

@@ -17,18 +17,18 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, with_header
 from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import ChangeMembersOp, LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress
 
-MAX_LEADER_ATTEMPTS = 30
+MAX_LEADER_REQUEST_ATTEMPTS = 30
 RETRY_DELAY_MS = 100
-"""With `MAX_LEADER_ATTEMPTS`, this covers an election."""
-CHANGE_START_TIMEOUT_S = 2.0
+"""With `MAX_LEADER_REQUEST_ATTEMPTS`, this covers an election."""
+MEMBER_CHANGE_START_TIMEOUT_S = 2.0
 """How long a change waits for a new node to respond or a learner to catch up. The error must reach etcdctl before its
 5 s timeout."""
-CHANGE_TIMEOUT_S = 60.0
+MEMBER_CHANGE_TIMEOUT_S = 60.0
 """How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
 DEADLINE_MARGIN_S = 0.5
 """A change fails this long before the client's deadline, so that the client receives the reason."""
@@ -36,7 +36,7 @@ DEADLINE_MARGIN_S = 0.5
 
 def _wait_before_retry() -> Procedure:
     """Wait for `RETRY_DELAY_MS`, or until the leader changes."""
-    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
+    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
     yield NodeRequest(
         LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=RETRY_DELAY_MS)
     )
@@ -44,7 +44,7 @@ def _wait_before_retry() -> Procedure:
 
 def _query_leader(node_request: NodeRequest) -> Procedure:
     """Send a query to the leader. Retry during an election, which removing the leader causes."""
-    for _ in range(MAX_LEADER_ATTEMPTS - 1):
+    for _ in range(MAX_LEADER_REQUEST_ATTEMPTS - 1):
         try:
             return (yield node_request)
         except EtcdError as error:
@@ -56,7 +56,7 @@ def _query_leader(node_request: NodeRequest) -> Procedure:
 
 def _fill_member_list(response: Any, reply: WireReply) -> Any:
     """Add all members to a response. As in etcd, its header has no revision."""
-    for member in MembersOp.read_result(reply[R_RESULT:]).members:
+    for member in MembersOp.read_result(reply[REPLY_RESULT:]).members:
         response.members.add(
             ID=member["node_id"],
             name=member["raft_addr"],
@@ -83,10 +83,12 @@ class _MemberChange:
         self._started_at = monotonic()
         timeout_s = timeout_ms / 1_000
         self._time_limit_s = (
-            min(CHANGE_TIMEOUT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2)) if timeout_ms else CHANGE_TIMEOUT_S
+            min(MEMBER_CHANGE_TIMEOUT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2))
+            if timeout_ms
+            else MEMBER_CHANGE_TIMEOUT_S
         )
         self._first_reply_at: float | None = None
-        """`CHANGE_START_TIMEOUT_S` counts from the leader's first reply, because an election may have preceded it."""
+        """`MEMBER_CHANGE_START_TIMEOUT_S` starts at the leader's first reply, because an election may precede it."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 
@@ -131,17 +133,17 @@ class _MemberChange:
                 self._may_have_started |= error.code == Uncertain.code
                 failure_count += 1
                 is_transient = error.code in (NoLeader.code, Uncertain.code)
-                if not is_transient or failure_count == MAX_LEADER_ATTEMPTS or self._is_out_of_time:
+                if not is_transient or failure_count == MAX_LEADER_REQUEST_ATTEMPTS or self._is_out_of_time:
                     raise
             else:
-                progress = change.read_result(reply[R_RESULT:]).progress
+                progress = change.read_result(reply[REPLY_RESULT:]).progress
                 if progress["done"]:
                     return reply
                 failure_count = 0
-                self._check_progress(progress)
+                self._raise_if_timed_out(progress)
             yield from _wait_before_retry()
 
-    def _check_progress(self, progress: MemberChangeProgress) -> None:
+    def _raise_if_timed_out(self, progress: MemberChangeProgress) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
         if self._first_reply_at is None:
             self._first_reply_at = monotonic()
@@ -157,7 +159,7 @@ class _MemberChange:
         if self._may_have_started:
             if self._is_out_of_time:
                 raise server_error(Status.UNAVAILABLE, progress["waiting"])
-        elif self._is_out_of_time or monotonic() - self._first_reply_at >= CHANGE_START_TIMEOUT_S:
+        elif self._is_out_of_time or monotonic() - self._first_reply_at >= MEMBER_CHANGE_START_TIMEOUT_S:
             raise server_error(Status.FAILED_PRECONDITION, rejection_reason)
 
 

@@ -9,18 +9,24 @@ from typing import Any
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import POLL_WAIT_MS, PUT_ARGUMENT_COUNT, await_change, join_queue, read_waiters
+from danube_raft.node.etcd.locks import (
+    LONG_POLL_TIMEOUT_MS,
+    PUT_ARGUMENT_COUNT,
+    await_key_change,
+    join_queue,
+    read_waiters,
+)
 from danube_raft.node.etcd.records import (
     NON_RETRYABLE_STATUSES,
     EtcdError,
-    clamp_to_node_integer,
+    clamp_to_supported_int_range,
     fill_key_value,
     to_node_lease_id,
     with_header,
 )
 from danube_raft.node.etcd.service import Client, NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION, WireReply
+from danube_raft.wire.client import DELETE_EVENT, REPLY_RESULT, REPLY_REVISION, WireReply
 from danube_raft.wire.declarations import WireStep
 from danube_raft.wire.key_operations import DeleteOp
 from danube_raft.wire.records import EVENT_KIND, EVENT_RECORD, KEY, MOD_REVISION, WireRecord
@@ -43,24 +49,24 @@ def proclaim(request: Any) -> Procedure:
     """Serve Proclaim: update the leader's value."""
     leader = request.leader
     put_step = PutStep(key=leader.key, value=request.value, lease=to_node_lease_id(leader.lease))
-    reply = yield from _apply_as_leader(leader, put_step.to_step(PUT_ARGUMENT_COUNT))
-    if not TxnOp.read_result(reply[R_RESULT:]).succeeded:
+    reply = yield from _apply_if_still_leader(leader, put_step.to_step(PUT_ARGUMENT_COUNT))
+    if not TxnOp.read_result(reply[REPLY_RESULT:]).succeeded:
         raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")
     return with_header(messages.ProclaimResponse(), reply)
 
 
 def resign(request: Any) -> Procedure:
     """Serve Resign."""
-    reply = yield from _apply_as_leader(request.leader, DeleteOp(key=request.leader.key).to_step(0))
+    reply = yield from _apply_if_still_leader(request.leader, DeleteOp(key=request.leader.key).to_step(0))
     return with_header(messages.ResignResponse(), reply)
 
 
-def _apply_as_leader(leader: Any, step: WireStep) -> Generator[NodeRequest, WireReply, WireReply]:
+def _apply_if_still_leader(leader: Any, step: WireStep) -> Generator[NodeRequest, WireReply, WireReply]:
     """Apply a transaction step, provided that the leader's key still has that leader's create revision."""
     if not leader.key:
         raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
     leader_condition = short_condition(
-        field="create_revision", key=leader.key, expected=clamp_to_node_integer(leader.rev)
+        field="create_revision", key=leader.key, expected=clamp_to_supported_int_range(leader.rev)
     )
     return (yield NodeRequest(TxnOp(compare=(leader_condition,), then=(step,))))
 
@@ -93,7 +99,7 @@ class Observer:
         self._call = call
         self._client = client
         self._election_name = name
-        self._sent_revision = 0
+        self._last_sent_revision = 0
         """The revision of the last change sent to the client."""
         self._leader_key: bytes | None = None
         """The leader's key, or None if it is unknown."""
@@ -103,25 +109,25 @@ class Observer:
     def poll(self) -> None:
         """Find the leader or wait for its next change, and send any update to the client."""
         if not self._call.exchange.is_finished:
-            procedure = self._find_leader() if self._leader_key is None else self._follow_leader_key(self._leader_key)
+            procedure = self._find_leader() if self._leader_key is None else self._watch_leader_key(self._leader_key)
             self._call.exchange.on_close = self._client.run(procedure, lambda _: self.poll(), self._on_error).cancel
 
     def _find_leader(self) -> Procedure:
         candidates, reply = yield from read_waiters(self._election_name)
-        self._observed_revision = reply[R_REVISION]
+        self._observed_revision = reply[REPLY_REVISION]
         if candidates:
             self._leader_key = key_bytes(candidates[0][KEY])
             self._send_leader(candidates[0], reply, self._observed_revision)
         else:
-            yield from await_change(self._election_name + b"/", self._observed_revision)
+            yield from await_key_change(self._election_name + b"/", self._observed_revision)
 
-    def _follow_leader_key(self, key: bytes) -> Procedure:
+    def _watch_leader_key(self, key: bytes) -> Procedure:
         """Send the leader's next proclamations. The queue may be long, so it is reread only on a leader change."""
-        reply = yield from await_change(key, self._observed_revision)
+        reply = yield from await_key_change(key, self._observed_revision)
         if reply is None:
             self._leader_key = None
             return
-        changes = WatchPollOp.read_result(reply[R_RESULT:])
+        changes = WatchPollOp.read_result(reply[REPLY_RESULT:])
         self._observed_revision = changes.after_revision
         for event in changes.events:
             record = event[EVENT_RECORD]
@@ -133,8 +139,8 @@ class Observer:
             self._send_leader(record, reply, record[MOD_REVISION])
 
     def _send_leader(self, record: WireRecord, reply: WireReply, revision: int) -> None:
-        if record[MOD_REVISION] != self._sent_revision:
-            self._sent_revision = record[MOD_REVISION]
+        if record[MOD_REVISION] != self._last_sent_revision:
+            self._last_sent_revision = record[MOD_REVISION]
             response = with_header(messages.LeaderResponse(), reply)
             response.header.revision = revision
             fill_key_value(response.kv, record)
@@ -145,5 +151,5 @@ class Observer:
             self._call.finish(status=error.status, text=error.text)
             return
         # A queue that exceeds the memory limit is unlikely to shrink soon.
-        pause_s = POLL_WAIT_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_DELAY_S
+        pause_s = LONG_POLL_TIMEOUT_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_DELAY_S
         asyncio.get_running_loop().call_later(pause_s, self.poll)

@@ -30,11 +30,11 @@ from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond
 from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
-from danube_raft.node.etcd.service import NODE_USER, Client, Service, serve_unary
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
 from danube_raft.node.transport.node_link import NodeLink
-from danube_raft.wire.client import R_RESULT, R_STATUS, WireReply
+from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 
 REQUIRE_LEADER_HEADER = "hasleader"
@@ -42,10 +42,10 @@ REQUIRE_LEADER_HEADER = "hasleader"
 JSON_REQUIRE_LEADER_HEADER = f"grpc-metadata-{REQUIRE_LEADER_HEADER}"
 LEADERLESS_GRACE_S: Final = 3.0
 """As in etcd, open calls survive this long without a leader. An election takes much less time."""
-LEADER_POLL_WAIT_MS: Final = 10_000
+LEADER_LONG_POLL_TIMEOUT_MS: Final = 10_000
 LEADER_QUERY_TIMEOUT_MS: Final = 1_000
 RETRY_DELAY_S: Final = 0.1
-MIN_CALLS_BEFORE_SWEEP: Final = 100
+MIN_TRACKED_CALLS_TO_PRUNE: Final = 100
 VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {
@@ -90,7 +90,7 @@ HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 }
 
 
-def _fail_leaderless(call: Rpc) -> None:
+def _fail_with_no_leader_error(call: Rpc) -> None:
     call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
 
 
@@ -108,12 +108,12 @@ class EtcdRouter:
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,
         }
-        self._probe_client = Client(link, NODE_USER)
+        self._health_check_client = Client(link, INTERNAL_SUPERUSER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
         self._calls_needing_leader: set[Rpc] = set()
         """Calls that require a leader, including completed calls that have not been swept yet."""
-        self._sweep_threshold = MIN_CALLS_BEFORE_SWEEP
+        self._finished_call_prune_threshold = MIN_TRACKED_CALLS_TO_PRUNE
         """The size of `_calls_needing_leader` at which completed calls are swept."""
         self._leaderless_timer: asyncio.TimerHandle | None = None
 
@@ -130,7 +130,7 @@ class EtcdRouter:
         elif path in METHODS:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
-            if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_leader_call(call, method):
+            if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_call_needing_leader(call, method):
                 self._handlers[path](call, self._callers.client_for_request(exchange))
         else:
             self._serve_non_grpc_path(exchange, path)
@@ -154,8 +154,8 @@ class EtcdRouter:
         if exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) != "true":
             self._handlers[path](call, self._callers.client_for_request(exchange))
         elif not self.has_leader:
-            call.on_end = partial(_fail_leaderless, call)
-        elif self._admit_leader_call(call, METHODS[path]):
+            call.on_end = partial(_fail_with_no_leader_error, call)
+        elif self._admit_call_needing_leader(call, METHODS[path]):
             self._handlers[path](call, self._callers.client_for_request(exchange))
 
     def _serve_plain_http(self, exchange: Exchange, path: str) -> None:
@@ -164,7 +164,7 @@ class EtcdRouter:
         elif path == "/version":
             respond_json(exchange, 200, VERSION_RESPONSE)
         elif path in probes.PATHS:
-            probes.serve(exchange, path, self._probe_client, self.has_leader)
+            probes.serve(exchange, path, self._health_check_client, self.has_leader)
         elif path == "/metrics" and self._fetch_metrics is not None:
             serve_metrics(exchange, self._callers.client_for_request(exchange), self._fetch_metrics)
         elif reason := unsupported.explain_route(path):
@@ -172,18 +172,20 @@ class EtcdRouter:
         else:
             respond_error(exchange, 404, Status.NOT_FOUND, "Not Found")
 
-    def _admit_leader_call(self, call: Rpc, method: Method) -> bool:
+    def _admit_call_needing_leader(self, call: Rpc, method: Method) -> bool:
         """Admit a call that requires a leader. If there is no leader, fail the call and return False."""
         if not self.has_leader:
-            _fail_leaderless(call)
+            _fail_with_no_leader_error(call)
             return False
         if method.is_server_streaming:
             self._calls_needing_leader.add(call)
-            if len(self._calls_needing_leader) >= self._sweep_threshold:
+            if len(self._calls_needing_leader) >= self._finished_call_prune_threshold:
                 self._calls_needing_leader = {
                     open_call for open_call in self._calls_needing_leader if not open_call.exchange.is_finished
                 }
-                self._sweep_threshold = max(MIN_CALLS_BEFORE_SWEEP, 2 * len(self._calls_needing_leader))
+                self._finished_call_prune_threshold = max(
+                    MIN_TRACKED_CALLS_TO_PRUNE, 2 * len(self._calls_needing_leader)
+                )
         return True
 
     def leader_changed(self, has_leader: bool) -> None:
@@ -194,15 +196,17 @@ class EtcdRouter:
             self._leaderless_timer.cancel()
             self._leaderless_timer = None
         elif not has_leader and self._leaderless_timer is None:
-            self._leaderless_timer = asyncio.get_running_loop().call_later(LEADERLESS_GRACE_S, self._fail_leader_calls)
+            self._leaderless_timer = asyncio.get_running_loop().call_later(
+                LEADERLESS_GRACE_S, self._fail_calls_needing_leader
+            )
 
-    def _fail_leader_calls(self) -> None:
+    def _fail_calls_needing_leader(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
         self._leaderless_timer = None
         calls, self._calls_needing_leader = self._calls_needing_leader, set()
         for call in calls:
             if not call.exchange.is_finished:
-                _fail_leaderless(call)
+                _fail_with_no_leader_error(call)
 
 
 class LeaderPoll:
@@ -224,19 +228,19 @@ class LeaderPoll:
         self._link.request(b"", poll.declaration.name, poll, on_reply, timeout_ms=timeout_ms)
 
     def _on_query_reply(self, reply: WireReply) -> None:
-        if reply[R_STATUS]:
+        if reply[REPLY_STATUS]:
             self._on_change(False)
             asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.query_leader)
         else:
             self._on_poll_reply(reply)
 
     def _on_poll_reply(self, reply: WireReply) -> None:
-        if reply[R_STATUS]:
+        if reply[REPLY_STATUS]:
             self.query_leader()
             return
-        leadership = LeadershipPollOp.read_result(reply[R_RESULT:])
+        leadership = LeadershipPollOp.read_result(reply[REPLY_RESULT:])
         self._on_change(leadership.leader_id != 0)
         poll = LeadershipPollOp(
-            known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=LEADER_POLL_WAIT_MS
+            known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=LEADER_LONG_POLL_TIMEOUT_MS
         )
-        self._send(poll, self._on_poll_reply, 2 * LEADER_POLL_WAIT_MS)
+        self._send(poll, self._on_poll_reply, 2 * LEADER_LONG_POLL_TIMEOUT_MS)

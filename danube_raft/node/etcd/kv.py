@@ -20,10 +20,16 @@ from danube_raft.node.etcd.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.node.etcd.service import UNTIL_DEADLINE, NodeRequest, Procedure, parse_status, require_admin
+from danube_raft.node.etcd.service import (
+    WAIT_UNTIL_CLIENT_DEADLINE,
+    NodeRequest,
+    Procedure,
+    parse_status,
+    require_admin,
+)
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
@@ -45,12 +51,12 @@ def read_range(request: Any) -> Procedure:
     check_sort_options(request)
     consistency = STALE if request.serializable else LINEARIZABLE
     if not is_one_key(request):
-        with PageBudget() as page_budget:
-            return (yield from _read_all_pages(request, consistency, page_budget))
+        with PageBudget() as memory_budget:
+            return (yield from _read_all_pages(request, consistency, memory_budget))
     response = messages.RangeResponse()
     revision = positive_or_none(request.revision)
     reply = yield NodeRequest(GetOp(key=request.key, revision=revision, watchable=revision is not None), consistency)
-    record = GetOp.read_result(reply[R_RESULT:]).record
+    record = GetOp.read_result(reply[REPLY_RESULT:]).record
     if record is not None:
         response.count = 1
         if not request.count_only and _passes_filters(request, record):
@@ -116,7 +122,7 @@ def _read_all_pages(
             watchable=first_reply is None,
         )
         reply = yield NodeRequest(range_op, consistency)
-        page = range_op.read_result(reply[R_RESULT:])
+        page = range_op.read_result(reply[REPLY_RESULT:])
         if first_reply is None:
             first_reply, total_count = reply, page.total
         page_token = page.token
@@ -130,14 +136,14 @@ def _read_all_pages(
         page_budget.charge(page.records)
         # Later pages are read at the same revision, which this node has already applied.
         consistency = STALE
-    summary = with_header(response.summary, first_reply)
-    summary.more = page_token is not None
-    summary.count = (
+    response_metadata = with_header(response.summary, first_reply)
+    response_metadata.more = page_token is not None
+    response_metadata.count = (
         record_count if page_token is None else total_count or (yield from _count_keys(request, page.revision))
     )
     if needs_sorting:
         records = _filter_and_sort(request, unsorted_records)
-        summary.more = 0 < request.limit < len(records)
+        response_metadata.more = 0 < request.limit < len(records)
         records = records[: positive_or_none(request.limit)]
         if request.keys_only:
             records = [(record[KEY], None, *record[CREATE_REVISION:]) for record in records]
@@ -161,7 +167,7 @@ def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply
     count, page_token = 0, None
     while True:
         range_op = RangeOp(start=start, end=end, token=page_token, revision=revision, count_only=True)
-        page = range_op.read_result((yield NodeRequest(range_op, STALE))[R_RESULT:])
+        page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
         count, page_token = count + page.key_count, page.token
         if page_token is None:
             return count
@@ -172,13 +178,13 @@ def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply
 
 def put(request: Any) -> Procedure:
     """Serve Put."""
-    _check_put(request)
+    _validate_put_request(request)
     if request.ignore_value or request.ignore_lease:
-        result, reply = yield from _run_step(put_step(request))
+        result, reply = yield from _run_as_single_step_txn(put_step(request))
     else:
         lease = to_node_lease_id(request.lease)
         reply = yield NodeRequest(PutOp(key=request.key, value=request.value, prev=request.prev_kv, lease=lease))
-        result = PutOp.read_result(reply[R_RESULT:])
+        result = PutOp.read_result(reply[REPLY_RESULT:])
     if result.previous is None:
         return header_only_response(reply)
     response = messages.PutResponse()
@@ -186,7 +192,7 @@ def put(request: Any) -> Procedure:
     return with_header(response, reply)
 
 
-def _check_put(request: Any) -> None:
+def _validate_put_request(request: Any) -> None:
     check_key(request.key)
     if request.ignore_value and request.value:
         raise server_error(Status.INVALID_ARGUMENT, "value is provided")
@@ -196,7 +202,7 @@ def _check_put(request: Any) -> None:
 
 def put_step(request: Any) -> PutStep:
     """The transaction step for a Put request. Raises EtcdError."""
-    _check_put(request)
+    _validate_put_request(request)
     return PutStep(
         key=request.key,
         value=request.value,
@@ -213,10 +219,10 @@ def delete_range_step(request: Any) -> DeleteRangeStep:
     return DeleteRangeStep(start=start, end=end, prev=request.prev_kv)
 
 
-def _run_step(step: Operation[ResultT]) -> Generator[NodeRequest, WireReply, tuple[ResultT, WireReply]]:
+def _run_as_single_step_txn(step: Operation[ResultT]) -> Generator[NodeRequest, WireReply, tuple[ResultT, WireReply]]:
     """Run a step as an unconditional transaction. Returns the step's result and the reply."""
     reply = yield NodeRequest(TxnOp(compare=(), then=(step.to_step(),)))
-    (step_result,) = TxnOp.read_result(reply[R_RESULT:]).step_results or ()
+    (step_result,) = TxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
     return step.read_result(step_result), reply
 
 
@@ -226,24 +232,24 @@ def delete(request: Any) -> Procedure:
     response = messages.DeleteRangeResponse()
     if is_one_key(request):
         reply = yield NodeRequest(DeleteOp(key=request.key, prev=request.prev_kv))
-        key_result = DeleteOp.read_result(reply[R_RESULT:])
+        key_result = DeleteOp.read_result(reply[REPLY_RESULT:])
         response.deleted = key_result.removed_count
         if key_result.previous is not None:
             fill_key_value(response.prev_kvs.add(), key_result.previous)
-    elif not request.prev_kv and _is_prefix(request):
+    elif not request.prev_kv and _is_prefix_range(request):
         # Without a quorum, this read fails promptly. The delete itself may take minutes.
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-        reply = yield NodeRequest(DeletePrefixOp(prefix=request.key), timeout_ms=UNTIL_DEADLINE)
-        response.deleted = DeletePrefixOp.read_result(reply[R_RESULT:]).removed_count
+        reply = yield NodeRequest(DeletePrefixOp(prefix=request.key), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+        response.deleted = DeletePrefixOp.read_result(reply[REPLY_RESULT:]).removed_count
     else:
-        range_result, reply = yield from _run_step(delete_range_step(request))
+        range_result, reply = yield from _run_as_single_step_txn(delete_range_step(request))
         response.deleted = range_result.removed_count
         for record in range_result.previous_records or ():
             fill_key_value(response.prev_kvs.add(), record)
     return with_header(response, reply)
 
 
-def _is_prefix(request: Any) -> bool:
+def _is_prefix_range(request: Any) -> bool:
     end = prefix_end(to_key(request.key))
     return len(request.key) <= MAX_KEY_BYTES and end is not None and key_bytes(end) == request.range_end
 
@@ -257,12 +263,12 @@ def compact(request: Any) -> Procedure:
     yield from require_admin()
     reply = yield NodeRequest(StatusOp())
     status = parse_status(reply)
-    if any(kind == CORRUPT_ALARM for _, kind in status["alarms"]):
+    if any(alarm_kind == CORRUPT_ALARM for _, alarm_kind in status["alarms"]):
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
     compaction_revision = status["compaction_revision"]
     if request.revision < 0 or (compaction_revision and request.revision <= compaction_revision + 1):
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision has been compacted")
-    if request.revision > reply[R_REVISION]:
+    if request.revision > reply[REPLY_REVISION]:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.

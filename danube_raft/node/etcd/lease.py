@@ -16,9 +16,9 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import R_RESULT, WireReply
+from danube_raft.wire.client import REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
-from danube_raft.wire.codec import read_as
+from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.lease_operations import (
     LeaseGrantOp,
     LeaseKeepAliveOp,
@@ -34,7 +34,7 @@ TTL_MIN_S: Final = 2
 TTL_MAX_S: Final = 9_000_000_000
 RETRY_DELAY_S: Final = 0.1
 """Delay before a keep-alive is retried."""
-LEADER_WAIT_MS: Final = 1_000
+LEADER_WAIT_TIMEOUT_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
 _TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
 MISSING_LEASE_TTL: Final = -1
@@ -64,7 +64,7 @@ def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, Wire
         lease_id = to_node_lease_id(requested_id) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
         try:
             reply = yield NodeRequest(LeaseGrantOp(ttl_ms=ttl_ms, id=lease_id))
-            return LeaseGrantOp.read_result(reply[R_RESULT:]).lease, reply
+            return LeaseGrantOp.read_result(reply[REPLY_RESULT:]).lease, reply
         except EtcdError as error:
             if requested_id or error.code != LeaseExists.code:
                 raise
@@ -90,7 +90,7 @@ def time_to_live(request: Any) -> Procedure:
         if error.code != LeaseNotFound.code:
             raise
         return with_header(response, (yield _HEADER_ONLY_REQUEST))
-    result = LeaseTimeToLiveOp.read_result(reply[R_RESULT:])
+    result = LeaseTimeToLiveOp.read_result(reply[REPLY_RESULT:])
     response.grantedTTL, response.TTL = result.ttl_ms // 1_000, result.remaining_ms // 1_000
     response.keys.extend(map(key_bytes, result.keys))
     return with_header(response, reply)
@@ -98,25 +98,25 @@ def time_to_live(request: Any) -> Procedure:
 
 def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: list all leases, earliest expiry first."""
-    rows: list[LeaseRow] = []
+    lease_rows: list[LeaseRow] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
-        reply = yield NodeRequest(LeaseListOp(first=rows.pop().lease if rows else 0))
-        page = LeaseListOp.read_result(reply[R_RESULT:]).rows
-        rows += [read_as(LeaseRow, row) for row in page]
+        reply = yield NodeRequest(LeaseListOp(first=lease_rows.pop().lease if lease_rows else 0))
+        page = LeaseListOp.read_result(reply[REPLY_RESULT:]).rows
+        lease_rows += [as_named_tuple(LeaseRow, lease_row) for lease_row in page]
         if len(page) < LEASE_PAGE_SIZE:
             break
     response = messages.LeaseLeasesResponse()
-    for row in sorted(rows, key=lambda row: row.remaining_ms):
-        response.leases.add(ID=to_etcd_lease_id(row.lease))
+    for lease_row in sorted(lease_rows, key=lambda lease_row: lease_row.remaining_ms):
+        response.leases.add(ID=to_etcd_lease_id(lease_row.lease))
     return with_header(response, reply)
 
 
 def keep_alive(call: Rpc, client: Client) -> None:
     """Serve LeaseKeepAlive."""
     call.open()
-    renewals = KeepAlive(call, client)
-    call.on_message, call.on_end = renewals.on_request, renewals.on_end
+    keep_alive_stream = KeepAlive(call, client)
+    call.on_message, call.on_end = keep_alive_stream.on_request, keep_alive_stream.on_end
 
 
 class KeepAlive:
@@ -129,21 +129,21 @@ class KeepAlive:
     def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
         self._client = client
-        self._pending_by_lease: dict[int, int] = {}
+        self._pending_renewals_by_lease: dict[int, int] = {}
         """The number of pending requests for each lease."""
-        self._pending_count = 0
+        self._pending_renewal_count = 0
         """The total number of pending requests."""
         self._is_half_closed = False
 
     def on_request(self, request: Any) -> None:
         """Renew a lease. Requests that arrive while its renewal is in flight each get a copy of the same response."""
-        if self._pending_count >= MAX_PENDING_RENEWALS:
+        if self._pending_renewal_count >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
-        self._pending_count += 1
+        self._pending_renewal_count += 1
         lease = request.ID
-        self._pending_by_lease[lease] = self._pending_by_lease.get(lease, 0) + 1
-        if self._pending_by_lease[lease] == 1:
+        self._pending_renewals_by_lease[lease] = self._pending_renewals_by_lease.get(lease, 0) + 1
+        if self._pending_renewals_by_lease[lease] == 1:
             self._renew(lease, monotonic())
 
     def on_end(self) -> None:
@@ -159,13 +159,13 @@ class KeepAlive:
 
     def _respond(self, response: Any) -> None:
         packed_response = response.SerializeToString()
-        for _ in range(self._pending_by_lease.pop(response.ID)):
-            self._pending_count -= 1
+        for _ in range(self._pending_renewals_by_lease.pop(response.ID)):
+            self._pending_renewal_count -= 1
             self._call.send(packed_response)
         self._finish_if_done()
 
     def _finish_if_done(self) -> None:
-        if self._is_half_closed and not self._pending_by_lease:
+        if self._is_half_closed and not self._pending_renewals_by_lease:
             self._call.finish()
 
     def _on_renewal_error(self, lease: int, requested_at: float, error: EtcdError) -> None:
@@ -182,25 +182,26 @@ def _try_renewal(lease: int, requested_at: float) -> Procedure:
         return with_header(response, (yield _HEADER_ONLY_REQUEST))
     renewal = LeaseKeepAliveOp(leases=(to_node_lease_id(lease),))
     try:
-        reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_MS)
+        reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS)
     except EtcdError as error:
         if (
             error.code in _TRANSIENT_ERRORS
-            and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_MS
+            and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
         ):
             yield from _require_leader()
         raise
-    (ttl_ms,) = renewal.read_result(reply[R_RESULT:]).ttls_ms
+    (ttl_ms,) = renewal.read_result(reply[REPLY_RESULT:]).ttls_ms
     response.TTL = ttl_ms // 1_000
     return with_header(response, reply)
 
 
 def _require_leader() -> Generator[NodeRequest, WireReply, None]:
-    """Raise a final error if the node has no leader for `LEADER_WAIT_MS`. Elapsed time alone is inconclusive, because
-    the node may have been paused."""
-    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[R_RESULT:])
+    """Raise a final error if the node has no leader for `LEADER_WAIT_TIMEOUT_MS`.
+
+    Elapsed time alone is inconclusive, because the node may have been paused."""
+    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
     if not leadership.leader_id:
-        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=LEADER_WAIT_MS)
-        leadership = poll.read_result((yield NodeRequest(poll))[R_RESULT:])
+        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=LEADER_WAIT_TIMEOUT_MS)
+        leadership = poll.read_result((yield NodeRequest(poll))[REPLY_RESULT:])
     if not leadership.leader_id:
         raise server_error(Status.UNAVAILABLE, "no leader")

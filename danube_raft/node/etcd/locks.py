@@ -23,7 +23,7 @@ from danube_raft.node.etcd.pages import PageBudget
 from danube_raft.node.etcd.records import EtcdError, server_error, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp, RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, WireRecord
 from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
@@ -31,7 +31,7 @@ from danube_raft.wire.watch_operations import WatchPollOp
 
 DEFAULT_TTL_MS = 60_000
 """The TTL of the lease that is granted when the client supplies none."""
-POLL_WAIT_MS = 10_000
+LONG_POLL_TIMEOUT_MS = 10_000
 """How long one poll waits for a change to the preceding waiter."""
 PUT_ARGUMENT_COUNT = len(PutOp.declaration.arguments)
 """The put steps of locks and elections always carry the arguments of a plain put."""
@@ -60,11 +60,11 @@ def read_waiters(name: bytes) -> Generator[NodeRequest, WireReply, tuple[list[Wi
         while True:
             range_op = RangeOp(prefix=name + b"/", token=page_token)
             reply = yield NodeRequest(range_op, LINEARIZABLE if page_token is None else STALE)
-            page = range_op.read_result(reply[R_RESULT:])
+            page = range_op.read_result(reply[REPLY_RESULT:])
             waiters += page.records
             page_token = page.token
             if page_token is None:
-                return sorted(waiters, key=itemgetter(CREATE_REVISION)), (*reply[:R_REVISION], page.revision)
+                return sorted(waiters, key=itemgetter(CREATE_REVISION)), (*reply[:REPLY_REVISION], page.revision)
             page_budget.charge(page.records)
 
 
@@ -79,14 +79,16 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
         then=(put_step.to_step(PUT_ARGUMENT_COUNT),),
         else_=(put_step._replace(keep_value=value is None).to_step(PUT_ARGUMENT_COUNT + 1),),
     )
-    result = enqueue_txn.read_result((yield NodeRequest(enqueue_txn))[R_RESULT:])
+    result = enqueue_txn.read_result((yield NodeRequest(enqueue_txn))[REPLY_RESULT:])
     (put_result,) = map(put_step.read_result, result.step_results or ())
     try:
         record, reply = yield from _await_queue_head(name, key)
     except EtcdError:
         if result.succeeded:
-            unchanged_condition = short_condition(field="mod_revision", key=key, expected=put_result.mod_revision)
-            yield NodeRequest(TxnOp(compare=(unchanged_condition,), then=(DeleteOp(key=key).to_step(0),)))
+            same_mod_revision_condition = short_condition(
+                field="mod_revision", key=key, expected=put_result.mod_revision
+            )
+            yield NodeRequest(TxnOp(compare=(same_mod_revision_condition,), then=(DeleteOp(key=key).to_step(0),)))
         raise
     return QueueHead(key, lease, record[CREATE_REVISION], reply)
 
@@ -103,22 +105,22 @@ def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireRep
         # Release the queue, because each of many waiters would otherwise hold a full copy while it waits.
         predecessor, queue, keys = queue[queue_position - 1], [], []
         while True:
-            yield from await_change(key_bytes(predecessor[KEY]), reply[R_REVISION])
+            yield from await_key_change(key_bytes(predecessor[KEY]), reply[REPLY_REVISION])
             reply = yield NodeRequest(GetOp(key=predecessor[KEY]))
-            if not _is_same_waiter(GetOp.read_result(reply[R_RESULT:]).record, predecessor):
+            if not _is_same_waiter(GetOp.read_result(reply[REPLY_RESULT:]).record, predecessor):
                 break
-            if GetOp.read_result((yield NodeRequest(GetOp(key=key)))[R_RESULT:]).record is None:
+            if GetOp.read_result((yield NodeRequest(GetOp(key=key)))[REPLY_RESULT:]).record is None:
                 break
 
 
-def await_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
-    """Wait for at most `POLL_WAIT_MS` until a key with this prefix may have changed after this revision.
+def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
+    """Wait for at most `LONG_POLL_TIMEOUT_MS` until a key with this prefix may have changed after this revision.
 
     Returns the reply with the events, or None if they have been compacted.
     """
-    poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=POLL_WAIT_MS)
+    poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=LONG_POLL_TIMEOUT_MS)
     try:
-        return (yield NodeRequest(poll, timeout_ms=2 * POLL_WAIT_MS))
+        return (yield NodeRequest(poll, timeout_ms=2 * LONG_POLL_TIMEOUT_MS))
     except EtcdError as error:
         if error.code != Compacted.code:
             raise

@@ -11,9 +11,9 @@ from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
-from danube_raft.node.etcd.service import NODE_USER, NodeRequest, Procedure, parse_status, require_admin
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NodeRequest, Procedure, parse_status, require_admin
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE, WireReply
+from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STALE, WireReply
 from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
@@ -24,15 +24,15 @@ ALARM_NAMES: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
 _ALARM_TYPES: Final = {kind: number for number, kind in ALARM_NAMES.items()}
 ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
-MIN_DB_BYTES: Final = 4_096
+MIN_REPORTED_DB_BYTES: Final = 4_096
 EMPTY_STORE_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
-def _full_status() -> Generator[NodeRequest, WireReply, WireReply]:
+def _read_status_as_admin() -> Generator[NodeRequest, WireReply, WireReply]:
     """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
     reply = yield NodeRequest(StatusOp())
-    return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=NODE_USER))
+    return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
 
 
 def _require_root() -> Generator[NodeRequest, WireReply, None]:
@@ -44,13 +44,13 @@ def _require_root() -> Generator[NodeRequest, WireReply, None]:
 
 def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve Status."""
-    reply = yield from _full_status()
+    reply = yield from _read_status_as_admin()
     node_status = parse_status(reply)
-    db_bytes = max(node_status.get("state_bytes", 0), MIN_DB_BYTES)
+    db_bytes = max(node_status.get("state_bytes", 0), MIN_REPORTED_DB_BYTES)
     response = messages.StatusResponse(
         version=ETCD_VERSION,
         storageVersion=ETCD_VERSION,
-        raftTerm=reply[R_TERM],
+        raftTerm=reply[REPLY_TERM],
         leader=node_status["leader_id"],
         dbSize=db_bytes,
         dbSizeInUse=db_bytes,
@@ -69,7 +69,8 @@ def is_learner(reply: WireReply) -> bool:
     """Whether the node that sent this status reply is a learner."""
     node_status = parse_status(reply)
     return any(
-        row["node_id"] == node_status["node_id"] and row["kind"] == "learner" for row in node_status.get("members", ())
+        member_row["node_id"] == node_status["node_id"] and member_row["kind"] == "learner"
+        for member_row in node_status.get("members", ())
     )
 
 
@@ -77,7 +78,7 @@ def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
     """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
     alarms = {(member, kind) for member, kind in parse_status(reply).get("alarms", ())}
     if parse_status(reply).get("full"):
-        alarms.add((reply[R_NODE_ID], "nospace"))
+        alarms.add((reply[REPLY_NODE_ID], "nospace"))
     return sorted(alarms)
 
 
@@ -91,12 +92,12 @@ def alarm(request: Any) -> Procedure:
     if request.action != ALARM_GET and request.alarm:
         is_active = request.action == ALARM_ACTIVATE
         reply = yield NodeRequest(AlarmOp(member=request.memberID, kind=ALARM_NAMES[request.alarm], active=is_active))
-        if is_active or AlarmOp.read_result(reply[R_RESULT:]).changed:
+        if is_active or AlarmOp.read_result(reply[REPLY_RESULT:]).changed:
             response.alarms.add(memberID=request.memberID, alarm=request.alarm)
         return with_header(response, reply)
     if request.action != ALARM_GET:
         yield from _require_root()
-    reply = yield from _full_status()
+    reply = yield from _read_status_as_admin()
     if request.action == ALARM_GET:
         for member, kind in active_alarms(reply):
             if request.alarm in (0, _ALARM_TYPES[kind]):
@@ -122,7 +123,7 @@ def hash_kv(request: Any) -> Procedure:
     checksum, page_token, revision = EMPTY_STORE_HASH, None, positive_or_none(request.revision)
     while True:
         reply = yield NodeRequest(RangeOp(token=page_token, revision=revision), None if page_token is None else STALE)
-        page = RangeOp.read_result(reply[R_RESULT:])
+        page = RangeOp.read_result(reply[REPLY_RESULT:])
         checksum, page_token, revision = _update_checksum(page.records, checksum), page.token, page.revision
         del reply, page
         if page_token is None:
@@ -137,6 +138,8 @@ def hash_kv(request: Any) -> Procedure:
 def _update_checksum(records: Iterable[WireRecord], checksum: int) -> int:
     for record in records:
         key, value = record[KEY], record[VALUE] or b""
-        revisions = record[CREATE_REVISION], record[MOD_REVISION], record[VERSION]
-        checksum = crc32(b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *revisions), checksum)
+        revisions_and_version = record[CREATE_REVISION], record[MOD_REVISION], record[VERSION]
+        checksum = crc32(
+            b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *revisions_and_version), checksum
+        )
     return checksum

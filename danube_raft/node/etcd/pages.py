@@ -20,17 +20,17 @@ class PageBudget:
     """One read's share of `MAX_HELD_BYTES`, released at the end of the `with` block."""
 
     __slots__ = ("_held_bytes",)
-    _total_bytes: ClassVar[int] = 0
+    _held_bytes_of_all_reads: ClassVar[int] = 0
 
     def __init__(self) -> None:
         self._held_bytes = 0
 
     def charge(self, page: Iterable[WireRecord]) -> None:
         """Charge a page that is held until the next page arrives. Raises EtcdError if the limit is exceeded."""
-        size = sum([RECORD_OVERHEAD_BYTES + len(record[KEY]) + len(record[VALUE] or b"") for record in page])
-        self._held_bytes += size
-        PageBudget._total_bytes += size
-        if size and PageBudget._total_bytes > MAX_HELD_BYTES:
+        page_bytes = sum([RECORD_OVERHEAD_BYTES + len(record[KEY]) + len(record[VALUE] or b"") for record in page])
+        self._held_bytes += page_bytes
+        PageBudget._held_bytes_of_all_reads += page_bytes
+        if page_bytes and PageBudget._held_bytes_of_all_reads > MAX_HELD_BYTES:
             reason = "request is too large" if self._held_bytes > MAX_HELD_BYTES else "too many requests"
             raise server_error(Status.RESOURCE_EXHAUSTED, reason)
 
@@ -38,4 +38,4 @@ class PageBudget:
         return self
 
     def __exit__(self, *_: object) -> None:
-        PageBudget._total_bytes -= self._held_bytes
+        PageBudget._held_bytes_of_all_reads -= self._held_bytes

@@ -60,7 +60,7 @@ def _linearizable_read(has_leader: bool) -> Check:
 
 def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
     alarms = active_alarms((yield NodeRequest(StatusOp())))
-    return "alarm activated: CORRUPT" if any(kind == "corrupt" for _, kind in alarms) else ""
+    return "alarm activated: CORRUPT" if any(alarm_kind == "corrupt" for _, alarm_kind in alarms) else ""
 
 
 def _check_not_learner(has_leader: bool) -> Check:  # noqa: ARG001
@@ -68,7 +68,7 @@ def _check_not_learner(has_leader: bool) -> Check:  # noqa: ARG001
 
 
 Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
-_CHECK_GROUPS: Final[Mapping[str, Checks]] = {
+_CHECK_GROUP_BY_PATH: Final[Mapping[str, Checks]] = {
     "/livez": {"serializable_read": _liveness_read},
     "/readyz": {
         "data_corruption": _check_no_corruption_alarm,
@@ -77,10 +77,10 @@ _CHECK_GROUPS: Final[Mapping[str, Checks]] = {
         "non_learner": _check_not_learner,
     },
 }
-_SINGLE_CHECKS: Final = {
-    f"{group}/{name}": {name: check} for group, checks in _CHECK_GROUPS.items() for name, check in checks.items()
+_SINGLE_CHECK_BY_PATH: Final = {
+    f"{group}/{name}": {name: check} for group, checks in _CHECK_GROUP_BY_PATH.items() for name, check in checks.items()
 }
-PATHS: Final = frozenset(("/health", *_CHECK_GROUPS, *_SINGLE_CHECKS))
+PATHS: Final = frozenset(("/health", *_CHECK_GROUP_BY_PATH, *_SINGLE_CHECK_BY_PATH))
 
 
 def require_get_or_head(exchange: Exchange) -> bool:
@@ -96,7 +96,7 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
     if not require_get_or_head(exchange):
         return
     query = parse_qs(exchange.headers.fields[":path"].partition("?")[2], keep_blank_values=True)
-    excluded = query.get("exclude", [])
+    excluded_checks = query.get("exclude", [])
 
     def report_health(reason: str) -> None:
         respond_json(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
@@ -116,10 +116,10 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
     exchange.is_working = True
     if path == "/health":
         is_serializable = query.get("serializable", [""])[0] == "true"
-        client.run(_check_health(excluded, is_serializable, has_leader), report_health, on_error)
+        client.run(_check_health(excluded_checks, is_serializable, has_leader), report_health, on_error)
     else:
-        checks = _SINGLE_CHECKS.get(path) or {
-            name: check for name, check in _CHECK_GROUPS[path].items() if name not in excluded
+        checks = _SINGLE_CHECK_BY_PATH.get(path) or {
+            name: check for name, check in _CHECK_GROUP_BY_PATH[path].items() if name not in excluded_checks
         }
         client.run(_run_checks(checks, has_leader), report_checks, on_error)
 

@@ -28,7 +28,7 @@ from danube_raft.node.transport.local_edge import (
     open_context,
 )
 from danube_raft.node.transport.node_link import NodeLink
-from danube_raft.wire.client import R_STATUS, WireReply
+from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import EtcdStatus, NodeStatus
@@ -45,8 +45,8 @@ SHUTDOWN_GRACE_S = 0.5
 def serve(boot: Boot) -> int:
     """Serve etcd clients until the node stops. Returns the exit code."""
     zmq_context = open_context(io_threads=1)
-    address_between = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
-    supervisor_edge = LocalEdge(zmq_context, address_between(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
+    make_ipc_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
+    supervisor_edge = LocalEdge(zmq_context, make_ipc_address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     try:
@@ -75,9 +75,9 @@ class _EtcdProcess:
         self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._port = GrpcPort(self._router.serve, connections_max, certificate_user)
+        self._grpc_port = GrpcPort(self._router.serve, connections_max, certificate_user)
         self._stop_event = asyncio.Event()
-        self._report_count = 0
+        self._progress_report_count = 0
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -91,7 +91,7 @@ class _EtcdProcess:
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
                 LeaderPoll(self._node_link, self._router.leader_changed).query_leader()
                 await self._stop_event.wait()
-                await self._port.drain(SHUTDOWN_GRACE_S)
+                await self._grpc_port.drain(SHUTDOWN_GRACE_S)
         finally:
             report_task.cancel()
             reload_task.cancel()
@@ -102,7 +102,7 @@ class _EtcdProcess:
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._port.listen(bind_socket(config.etcd_listen), self._certificates.context_for_connection)
+            await self._grpc_port.listen(bind_socket(config.etcd_listen), self._certificates.context_for_connection)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
@@ -122,7 +122,7 @@ class _EtcdProcess:
         replies: asyncio.Queue[WireReply] = asyncio.Queue(1)
         self._node_link.request(b"", StatusOp.declaration.name, StatusOp(), replies.put_nowait)
         reply = await replies.get()
-        return {} if reply[R_STATUS] else parse_status(reply)
+        return {} if reply[REPLY_STATUS] else parse_status(reply)
 
     async def _poll_auth_enabled(self) -> None:
         """With a cluster key and authentication enabled, a password may replace the client certificate."""
@@ -140,12 +140,12 @@ class _EtcdProcess:
     async def _report_to_supervisor(self) -> None:
         """Periodically report liveness and statistics to the supervisor."""
         while True:
-            self._report_count += 1
+            self._progress_report_count += 1
             status: EtcdStatus = {
-                "etcd_connections": len(self._port.connections),
+                "etcd_connections": len(self._grpc_port.connections),
                 **self._certificates.report,
             }
-            self._supervisor_edge.send([ProgressReport(self._report_count), StatusReport(status)])
+            self._supervisor_edge.send([ProgressReport(self._progress_report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)
 
 

@@ -16,7 +16,7 @@ from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.node.etcd.service import Client, Execution, NodeRequest, Procedure
-from danube_raft.wire.client import R_RESULT, STALE
+from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.key_operations import RangeOp
 
 
@@ -53,14 +53,14 @@ class RangeStream:
         self._call = call
         self._client = client
         self._request = request
-        self._summary_response: Any = None
+        self._header_and_count_response: Any = None
         """A RangeResponse with the header and the count of the whole range."""
         self._page_token: bytes | None = None
         """Where the next page starts."""
         self._sent_record_count = 0
         """Records in the responses so far."""
-        self._execution: Execution | None = None
-        self._is_waiting_for_send = False
+        self._running_page_read: Execution | None = None
+        self._has_unsent_response = False
         """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
 
     def start(self) -> None:
@@ -69,7 +69,7 @@ class RangeStream:
         call.on_message = call.on_end = ignore
         exchange.is_working = True
         exchange.on_sent, exchange.on_close = self._on_page_sent, self._on_close
-        self._execution = self._client.run(self._read_first_page(), self._send, self._fail)
+        self._running_page_read = self._client.run(self._read_first_page(), self._send, self._fail)
 
     def _read_first_page(self) -> Procedure:
         request = self._request
@@ -80,14 +80,14 @@ class RangeStream:
         count_request = messages.RangeRequest()
         count_request.CopyFrom(request)
         count_request.limit, count_request.keys_only = 1, True
-        self._summary_response = yield from _read_range_message(count_request)
+        self._header_and_count_response = yield from _read_range_message(count_request)
         if request.revision <= 0:
-            request.revision = self._summary_response.header.revision
+            request.revision = self._header_and_count_response.header.revision
         return (yield from self._read_page())
 
     def _read_page(self) -> Procedure:
-        request, summary = self._request, self._summary_response
-        total_records = min(request.limit, summary.count) if request.limit > 0 else summary.count
+        request, header_and_count = self._request, self._header_and_count_response
+        total_records = min(request.limit, header_and_count.count) if request.limit > 0 else header_and_count.count
         response = messages.RangeStreamResponse()
         range_response = response.range_response
         if total_records:
@@ -100,36 +100,39 @@ class RangeStream:
                 revision=request.revision,
                 keys_only=request.keys_only,
             )
-            page = range_op.read_result((yield NodeRequest(range_op, STALE))[R_RESULT:])
+            page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
             self._page_token = page.token
             self._sent_record_count += len(page.records)
             for record in page.records:
                 fill_key_value(range_response.kvs.add(), record)
         if self._page_token is None or self._sent_record_count == total_records:
-            range_response.header.CopyFrom(summary.header)
-            range_response.count, range_response.more = summary.count, self._sent_record_count < summary.count
+            range_response.header.CopyFrom(header_and_count.header)
+            range_response.count, range_response.more = (
+                header_and_count.count,
+                self._sent_record_count < header_and_count.count,
+            )
         return response
 
     def _send(self, response: Any) -> None:
-        self._execution = None
+        self._running_page_read = None
         if response.range_response.HasField("header") or self._call.exchange.is_finished:
             self._call.finish(response.SerializeToString())
         else:
-            self._is_waiting_for_send = True
+            self._has_unsent_response = True
             self._call.send(response.SerializeToString())
 
     def _on_page_sent(self) -> None:
-        if self._is_waiting_for_send:
-            self._is_waiting_for_send = False
-            self._execution = self._client.run(self._read_page(), self._send, self._fail)
+        if self._has_unsent_response:
+            self._has_unsent_response = False
+            self._running_page_read = self._client.run(self._read_page(), self._send, self._fail)
 
     def _fail(self, error: EtcdError) -> None:
-        self._execution = None
+        self._running_page_read = None
         self._call.finish(status=error.status, text=error.text)
 
     def _on_close(self) -> None:
         """Handle the closing of the call, which counts against its connection's limit until `finish`."""
-        if self._is_waiting_for_send:
+        if self._has_unsent_response:
             self._call.finish()
-        elif self._execution is not None:
-            self._execution.cancel()
+        elif self._running_page_read is not None:
+            self._running_page_read.cancel()

@@ -16,11 +16,11 @@ from danube_raft.kv.results import ALARM_ACTIVE, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.wire.client import (
-    R_CLUSTER_ID,
-    R_NODE_ID,
-    R_REVISION,
-    R_STATUS,
-    R_TERM,
+    REPLY_CLUSTER_ID,
+    REPLY_NODE_ID,
+    REPLY_REVISION,
+    REPLY_STATUS,
+    REPLY_TERM,
     UNCONFIRMED_FEATURE_LEVEL,
     WireReply,
     read_error,
@@ -32,7 +32,7 @@ MessageT = TypeVar("MessageT")
 CHUNK_BYTES: Final = 32 << 10
 """The values in one chunk. Buffers of this size are reused by the allocator."""
 _HEADER_ONLY_RESPONSE: Final = messages.PutResponse()
-_SHARED_HEADER: Final = _HEADER_ONLY_RESPONSE.header
+_REUSED_RESPONSE_HEADER: Final = _HEADER_ONLY_RESPONSE.header
 
 
 class EtcdError(Exception):
@@ -52,7 +52,7 @@ def server_error(status: Status, text: str) -> EtcdError:
     return EtcdError(status, f"etcdserver: {text}")
 
 
-def plaintext_error() -> EtcdError:
+def plaintext_credentials_error() -> EtcdError:
     """The error for a password or a token on a port that other hosts reach without TLS."""
     return server_error(
         Status.FAILED_PRECONDITION,
@@ -61,7 +61,7 @@ def plaintext_error() -> EtcdError:
     )
 
 
-DENIAL_CODES: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
+ACCESS_DENIED_CODES: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
 """The errors that a lagging node may return by mistake. The request was not applied."""
 NON_RETRYABLE_STATUSES: Final = frozenset(
     (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION)
@@ -121,13 +121,13 @@ _INVALID_ARGUMENT_ERRORS: Final = {
 
 def translate_error(reply: WireReply) -> EtcdError:
     """Translate an error reply from the node into the error for an etcd client."""
-    code, error = reply[R_STATUS], read_error(reply)
+    code, error = reply[REPLY_STATUS], read_error(reply)
     message, details = error.message, error.details
     status_and_text = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
         status_and_text = (
             (Status.FAILED_PRECONDITION, message)
-            if details == accounts.MEMBER_EXPOSED
+            if details == accounts.MEMBER_ALLOWS_ANONYMOUS_ACCESS
             else _INVALID_ARGUMENT_ERRORS.get(details)
         )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
@@ -143,15 +143,18 @@ def translate_error(reply: WireReply) -> EtcdError:
 def with_header(response: MessageT, reply: WireReply) -> MessageT:
     """Fill the response header from a node reply, and return the response."""
     header: Any = response.header  # type: ignore[attr-defined]
-    header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
-    header.raft_term, header.revision = reply[R_TERM], reply[R_REVISION]
+    header.cluster_id, header.member_id = reply[REPLY_CLUSTER_ID], reply[REPLY_NODE_ID]
+    header.raft_term, header.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
     return response
 
 
 def header_only_response(reply: WireReply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
-    _SHARED_HEADER.cluster_id, _SHARED_HEADER.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
-    _SHARED_HEADER.raft_term, _SHARED_HEADER.revision = reply[R_TERM], reply[R_REVISION]
+    _REUSED_RESPONSE_HEADER.cluster_id, _REUSED_RESPONSE_HEADER.member_id = (
+        reply[REPLY_CLUSTER_ID],
+        reply[REPLY_NODE_ID],
+    )
+    _REUSED_RESPONSE_HEADER.raft_term, _REUSED_RESPONSE_HEADER.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
     return _HEADER_ONLY_RESPONSE
 
 
@@ -219,7 +222,7 @@ def is_one_key(request: Any) -> bool:
     return not request.range_end and len(request.key) <= MAX_KEY_BYTES
 
 
-def clamp_to_node_integer(number: int) -> int:
+def clamp_to_supported_int_range(number: int) -> int:
     """The nearest number that the node accepts. No revision, version or count is outside of that interval."""
     return min(max(number, 0), MAX_INTEGER)
 

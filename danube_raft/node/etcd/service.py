@@ -23,10 +23,16 @@ from typing import Any, NamedTuple, TypeAlias
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.users import NO_CREDENTIALS
-from danube_raft.node.etcd.records import DENIAL_CODES, EtcdError, plaintext_error, server_error, translate_error
+from danube_raft.node.etcd.records import (
+    ACCESS_DENIED_CODES,
+    EtcdError,
+    plaintext_credentials_error,
+    server_error,
+    translate_error,
+)
 from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
-from danube_raft.node.transport.node_link import LOST_REPLY, NodeLink
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, WireReply
+from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
@@ -40,7 +46,7 @@ NODE_REQUEST_TIMEOUT_MS = 7_000
 
 After it the call fails with UNAVAILABLE, so that its client tries another node.
 """
-UNTIL_DEADLINE = -1
+WAIT_UNTIL_CLIENT_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
@@ -61,9 +67,9 @@ class NodeRequest(NamedTuple):
     """The user on whose behalf the node serves the request. None means the client."""
 
 
-NODE_USER = pack_caller(SUPERUSER)
+INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
 """The user for the port's own requests. It has unrestricted access."""
-READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=NODE_USER)
+READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
 Procedure: TypeAlias = Generator[NodeRequest, WireReply, Any]
@@ -73,7 +79,7 @@ Service: TypeAlias = Callable[[Any], Procedure]
 
 def parse_status(reply: WireReply) -> NodeStatus:
     """The result in the reply to a `status` request."""
-    return StatusOp.read_result(reply[R_RESULT:]).status
+    return StatusOp.read_result(reply[REPLY_RESULT:]).status
 
 
 class Client(NamedTuple):
@@ -91,11 +97,11 @@ class Client(NamedTuple):
     def translate_error(self, reply: WireReply) -> EtcdError:
         """The error for this client when the node has rejected its request."""
         error = translate_error(reply)
-        return plaintext_error() if self.is_token_ignored and error.details == NO_CREDENTIALS else error
+        return plaintext_credentials_error() if self.is_token_ignored and error.details == NO_CREDENTIALS else error
 
     async def request(self, node_request: NodeRequest) -> WireReply:
         """Send one request to the node, and return its reply. Raises EtcdError."""
-        reply: WireReply = await self.result(_single_request(node_request))
+        reply: WireReply = await self.result(_single_request_procedure(node_request))
         return reply
 
     async def result(self, procedure: Procedure) -> Any:
@@ -167,15 +173,15 @@ class Execution:
         """Resume the procedure with a reply, or start it if `reply` is None."""
         if self._is_cancelled and self._last_op_name == _RANGE_OP_NAME:
             # Drop the page. Otherwise the procedure could acquire a lock for a client that is gone.
-            reply = LOST_REPLY
+            reply = CONNECTION_LOST_REPLY
         last_request, self._retryable_request = self._retryable_request, None
-        if reply is not None and reply[R_STATUS] in DENIAL_CODES and last_request is not None:
-            self._send(READ_BARRIER, partial(self._resend_after_barrier, last_request))
+        if reply is not None and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and last_request is not None:
+            self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
             return
         try:
             if reply is None:
                 node_request = next(self._procedure)
-            elif reply[R_STATUS]:
+            elif reply[REPLY_STATUS]:
                 node_request = self._procedure.throw(self._client.translate_error(reply))
             else:
                 node_request = self._procedure.send(reply)
@@ -192,8 +198,8 @@ class Execution:
             self._retryable_request = node_request
             self._send(node_request, self.step)
 
-    def _resend_after_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
-        if barrier_reply[R_STATUS]:
+    def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
+        if barrier_reply[REPLY_STATUS]:
             self.step(barrier_reply)
         else:
             self._send(node_request, self.step)
@@ -203,7 +209,7 @@ class Execution:
         op_name = operation.declaration.name
         if timeout_ms is None:
             timeout_ms = min(self._timeout_ms, NODE_REQUEST_TIMEOUT_MS)
-        elif timeout_ms == UNTIL_DEADLINE:
+        elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
             timeout_ms = self._timeout_ms
         link = self._client.link
         request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
@@ -212,13 +218,13 @@ class Execution:
             link.abandon(request_id)
 
 
-def _single_request(node_request: NodeRequest) -> Procedure:
+def _single_request_procedure(node_request: NodeRequest) -> Procedure:
     return (yield node_request)
 
 
 def _is_admin() -> Generator[NodeRequest, WireReply, bool]:
     reply = yield NodeRequest(WhoamiOp())
-    return bool(WhoamiOp.read_result(reply[R_RESULT:]).identity["admin"])
+    return bool(WhoamiOp.read_result(reply[REPLY_RESULT:]).identity["admin"])
 
 
 def require_admin() -> Generator[NodeRequest, WireReply, None]:

@@ -25,9 +25,9 @@ from danube_raft.node.etcd.records import server_error
 from danube_raft.node.etcd.service import READ_BARRIER, Client, NodeRequest, serve_coroutine
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.snapshot_file import SnapshotMeta
-from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.client import REPLY_RESULT
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
-from danube_raft.wire.codec import read_as
+from danube_raft.wire.codec import as_named_tuple
 
 MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
@@ -73,7 +73,7 @@ class SnapshotCalls:
 async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
     """Request a snapshot that includes the entry `index`, or the applied index if it is 0."""
     reply = await client.request(NodeRequest(SnapshotTakeOp(index=index)))
-    return SnapshotTakeOp.read_result(reply[R_RESULT:])
+    return SnapshotTakeOp.read_result(reply[REPLY_RESULT:])
 
 
 async def _await_snapshot_file(client: Client, index: int) -> Path:
@@ -81,9 +81,9 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     with suppress(TimeoutError):
         async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
             while True:
-                row = (await _request_snapshot(client, index)).snapshot
-                if row is not None:
-                    snapshot = read_as(SnapshotRow, row)
+                snapshot_row = (await _request_snapshot(client, index)).snapshot
+                if snapshot_row is not None:
+                    snapshot = as_named_tuple(SnapshotRow, snapshot_row)
                     name = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -96,35 +96,37 @@ async def _convert_and_send(file: Path, call: Rpc) -> bytes:
     """Send the converted database, and return its SHA-256."""
     command = sys.executable, "-P", "-m", "danube_raft.node.conversion", str(file), str(os.getpid())
     pipe = asyncio.subprocess.PIPE
-    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe)
-    assert child.stdout is not None
+    converter_process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+    )
+    assert converter_process.stdout is not None
     try:
-        await _relay_to_client(child.stdout, call)
-        return await child.stdout.readexactly(SHA256_BYTES)
+        await _relay_to_client(converter_process.stdout, call)
+        return await converter_process.stdout.readexactly(SHA256_BYTES)
     except asyncio.IncompleteReadError:
-        _, stderr = await child.communicate()
-        reason = stderr.decode(errors="replace").strip() or f"exit code {child.returncode}"
+        _, stderr = await converter_process.communicate()
+        reason = stderr.decode(errors="replace").strip() or f"exit code {converter_process.returncode}"
         log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
         raise server_error(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
     finally:
         with suppress(ProcessLookupError):
-            child.kill()
+            converter_process.kill()
         # Waiting needs both pipes drained.
-        await child.communicate()
+        await converter_process.communicate()
 
 
 async def _relay_to_client(converter_output: asyncio.StreamReader, call: Rpc) -> None:
-    sent_event = asyncio.Event()
-    call.exchange.on_sent = sent_event.set
+    chunk_sent_event = asyncio.Event()
+    call.exchange.on_sent = chunk_sent_event.set
     remaining_bytes = int.from_bytes(await converter_output.readexactly(8))
     while remaining_bytes:
         blob = await converter_output.readexactly(min(remaining_bytes, RESPONSE_CHUNK_BYTES))
         remaining_bytes -= len(blob)
-        sent_event.clear()
+        chunk_sent_event.clear()
         call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())
         try:
             async with asyncio.timeout(STALLED_CLIENT_TIMEOUT_S):
-                await sent_event.wait()
+                await chunk_sent_event.wait()
         except TimeoutError:
             raise server_error(
                 Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_CLIENT_TIMEOUT_S} s"

@@ -40,7 +40,7 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
-        self._last_contents: tuple[bytes, ...] = ()
+        self._last_file_contents: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
             self._load(self._read_files())
@@ -58,7 +58,7 @@ class Certificates:
             return
         try:
             contents = self._read_files()
-            if contents != self._last_contents and self._load(contents):
+            if contents != self._last_file_contents and self._load(contents):
                 log.info("reloaded the certificates of the etcd port")
         except ConfigInvalid as error:
             if error.message != self.report.get("etcd_reload_error"):
@@ -71,15 +71,15 @@ class Certificates:
         try:
             return tuple(Path(path).read_bytes() if path else b"" for path in paths)
         except OSError as error:
-            self._last_contents = ()
+            self._last_file_contents = ()
             raise ConfigInvalid(f"cannot read {error.filename}: {error.strerror}") from None
 
     def _load(self, contents: tuple[bytes, ...]) -> bool:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
-        self._last_contents = contents
+        self._last_file_contents = contents
         context = server_context(self._config)
         if self._read_files() != contents:
-            self._last_contents = ()
+            self._last_file_contents = ()
             return False
         chain_pem, _, client_ca_pem = contents
         self.context = context
@@ -96,7 +96,7 @@ def earliest_expiry(pem: bytes) -> int | None:
     for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
         # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.
         with contextlib.suppress(ValueError, IndexError):
-            expiries.append(_not_after(base64.b64decode(body)))
+            expiries.append(_parse_certificate_expiry(base64.b64decode(body)))
     return min(expiries, default=None)
 
 
@@ -105,7 +105,7 @@ class _DerElement(NamedTuple):
     content: bytes
 
 
-def _not_after(certificate: bytes) -> int:
+def _parse_certificate_expiry(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
     certificate_element = _split_der(certificate)[0]
     tbs_certificate = _split_der(certificate_element.content)[0]
@@ -135,5 +135,7 @@ def certificate_user(connection: ssl.SSLObject | None) -> str | None:
     certificate: Any = None if connection is None else connection.getpeercert()
     if not certificate:
         return None
-    names = [value for part in certificate["subject"] for name, value in part if name == "commonName"]
-    return str(names[0]) if names else ""
+    common_names = [
+        value for subject_rdn in certificate["subject"] for name, value in subject_rdn if name == "commonName"
+    ]
+    return str(common_names[0]) if common_names else ""

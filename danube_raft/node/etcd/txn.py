@@ -20,7 +20,7 @@ from danube_raft.node.etcd.kv import (
 )
 from danube_raft.node.etcd.records import (
     check_key,
-    clamp_to_node_integer,
+    clamp_to_supported_int_range,
     fill_key_value,
     is_one_key,
     key_range,
@@ -29,7 +29,7 @@ from danube_raft.node.etcd.records import (
     with_header,
 )
 from danube_raft.node.etcd.service import NodeRequest, Procedure, parse_status
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, WireStep
@@ -67,12 +67,12 @@ def txn(request: Any) -> Procedure:
         read_txn = ReadTxnOp(compare=transaction.compare, then=transaction.then, else_=transaction.else_)
         reply = yield NodeRequest(read_txn, STALE if is_serializable else LINEARIZABLE)
     else:
-        reads_history = any(step.revision for step in range_steps)
-        if reads_history and parse_status((yield NodeRequest(StatusOp())))["feature_level"] >= 3:
+        reads_past_revision = any(step.revision for step in range_steps)
+        if reads_past_revision and parse_status((yield NodeRequest(StatusOp())))["feature_level"] >= 3:
             transaction = _mark_watchable(transaction)
         reply = yield NodeRequest(transaction)
     txn_response = messages.TxnResponse()
-    _ResponseBuilder(reply[R_REVISION]).fill(txn_response, request, TxnOp.read_result(reply[R_RESULT:]))
+    _ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, TxnOp.read_result(reply[REPLY_RESULT:]))
     return with_header(txn_response, reply)
 
 
@@ -119,7 +119,7 @@ def _translate_compare(compare: Any) -> WireCondition:
         if expected < 0:
             # Every version and revision is greater, so the comparison is always true or always false.
             relation, expected = "<", MAX_INTEGER if relation in (">", "!=") else 0
-        expected = clamp_to_node_integer(expected)
+        expected = clamp_to_supported_int_range(expected)
     if is_one_key(compare):
         return long_condition(field=field, relation=relation, key=compare.key, end=None, expected=expected)
     start, end = key_range(compare)
@@ -148,8 +148,10 @@ def _translate_operation(operation: Any, operations_left: int, steps: list[Opera
 def _range_step(request: Any) -> RangeStep:
     check_sort_options(request)
     start, end = key_range(request)
-    min_mod, max_mod = _revision_filter(request.min_mod_revision, request.max_mod_revision)
-    min_create, max_create = _revision_filter(request.min_create_revision, request.max_create_revision)
+    min_mod_revision, max_mod_revision = _revision_filter(request.min_mod_revision, request.max_mod_revision)
+    min_create_revision, max_create_revision = _revision_filter(
+        request.min_create_revision, request.max_create_revision
+    )
     return RangeStep(
         prefix=b"",
         start=start,
@@ -159,10 +161,10 @@ def _range_step(request: Any) -> RangeStep:
         revision=positive_or_none(request.revision),
         order=ETCD_SORT_TARGETS[request.sort_target],
         descending=request.sort_order == SORT_DESCENDING,
-        min_mod_revision=min_mod,
-        max_mod_revision=max_mod,
-        min_create_revision=min_create,
-        max_create_revision=max_create,
+        min_mod_revision=min_mod_revision,
+        max_mod_revision=max_mod_revision,
+        min_create_revision=min_create_revision,
+        max_create_revision=max_create_revision,
         total=True,
     )
 
@@ -172,7 +174,7 @@ def _revision_filter(min_revision: int, max_revision: int) -> tuple[int, int | N
     return (
         (MAX_INTEGER, None)
         if max_revision < 0
-        else (clamp_to_node_integer(min_revision), positive_or_none(max_revision))
+        else (clamp_to_supported_int_range(min_revision), positive_or_none(max_revision))
     )
 
 
@@ -196,8 +198,8 @@ class _ResponseBuilder:
                 self.fill(response.response_txn, op_request, TxnOp.read_result(step_result))
             elif kind == "request_put":
                 self._set_revision(response.response_put.header, True)
-                if (previous := PutStep.read_result(step_result).previous) is not None:
-                    fill_key_value(response.response_put.prev_kv, previous)
+                if (previous_record := PutStep.read_result(step_result).previous) is not None:
+                    fill_key_value(response.response_put.prev_kv, previous_record)
             elif kind == "request_delete_range":
                 self._fill_delete(response.response_delete_range, op_request, step_result)
             else:

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
-from danube_raft.kv.lease_access import KEY_CHECK_FEATURE_LEVEL, LeaseAccess
+from danube_raft.kv.lease_access import LEASE_KEY_PERMISSION_LEVEL, LeaseAccess
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.users import (
     INVALID_TOKEN,
@@ -41,7 +41,7 @@ from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, LogRateLimiter
 from danube_raft.wire import permissions
-from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_serial, parse_operation
+from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
 from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import Operation
@@ -57,7 +57,7 @@ ADMIN_CREDENTIAL = UserCredential("", "", EffectivePermissions(admin=True))
 """The owner of an admin's access key, or any client if the cluster has no cluster key."""
 NO_ACCESS_USER = User()
 MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
-MISSING_CREDENTIALS_KEY = "~none"
+NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
 _LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
 _UNAUTHENTICATED_MESSAGES = {
@@ -97,8 +97,8 @@ class Access(Service):
 
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
-        is_trusted = not self.has_keys or key == self._replica.identity.key
-        packed_caller, _ = unpack_caller(envelope) if is_trusted else (b"", b"")
+        is_trusted_proxy = not self.has_keys or key == self._replica.identity.key
+        packed_caller, _ = unpack_caller(envelope) if is_trusted_proxy else (b"", b"")
         if not packed_caller:
             return key
         if packed_caller == SUPERUSER:
@@ -112,7 +112,7 @@ class Access(Service):
             return self.tokens.verify(token, users)
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
-        return MISSING_CREDENTIALS_KEY
+        return NO_CREDENTIALS_PLACEHOLDER_KEY
 
     def display_name(self, key: str) -> str:
         """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
@@ -162,8 +162,10 @@ class Access(Service):
         """Return the owner of a public key. Raises Unauthenticated."""
         key_owner = self.find_key_owner(key)
         if key_owner is None:
-            details = NO_CREDENTIALS if key == MISSING_CREDENTIALS_KEY else unauthenticated_details(key)
-            raise self._record_denial("unauthenticated", Unauthenticated(_UNAUTHENTICATED_MESSAGES[details], details))
+            error_details = NO_CREDENTIALS if key == NO_CREDENTIALS_PLACEHOLDER_KEY else unauthenticated_details(key)
+            raise self._record_denial(
+                "unauthenticated", Unauthenticated(_UNAUTHENTICATED_MESSAGES[error_details], error_details)
+            )
         return key_owner
 
     def is_admin(self, request: ClientRequest) -> bool:
@@ -198,13 +200,17 @@ class Access(Service):
         op, op_name = parse_operation(fields), fields[OP]
         missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
-            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEY_CHECK_FEATURE_LEVEL:
+            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < LEASE_KEY_PERMISSION_LEVEL:
                 self._check_lease_keys(op, request, key_owner)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
         session, serial = (request.key, fields[CLIENT_ID] or 0), fields[SERIAL]
-        if needs_serial(op_name) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
+        if (
+            needs_deduplication_serial(op_name)
+            and serial is not None
+            and self._replica.machine.sessions.may_have_applied_request(session, serial)
+        ):
             return
         raise self._record_denial(
             "permission_denied",
@@ -213,15 +219,15 @@ class Access(Service):
         )
 
     def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
-        """Check a lease's keys on arrival, because replicas check them only from `KEY_CHECK_FEATURE_LEVEL` on."""
+        """Check a lease's keys on arrival, because replicas check them only from `LEASE_KEY_PERMISSION_LEVEL` on."""
         if key_owner.permissions.admin:
             return
         machine = self._replica.machine
-        lease_access = LeaseAccess(
-            machine.leases, machine.users, (request.key, 0), KEY_CHECK_FEATURE_LEVEL, machine.history.report_progress
+        lease_access_checker = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), LEASE_KEY_PERMISSION_LEVEL, machine.history.report_progress
         )
         try:
-            lease_access.check_request(op)
+            lease_access_checker.check_request(op)
         except PermissionDenied as error:
             raise self._record_denial("permission_denied", error, key_owner) from None
 
@@ -266,16 +272,22 @@ class Access(Service):
 def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permission: RequiredPermission) -> str:
     """Build the message of a permission error: what was denied, and what the user is permitted to do."""
     subject = f"user {key_owner.user}" if key_owner.user else "a node"
-    permission, raw_key, is_prefix, span = missing_permission
+    permission, raw_key, is_prefix, key_range = missing_permission
     key = raw_key if isinstance(raw_key, str) else repr(bytes(raw_key))
     if permission == permissions.ANY_WRITE:
         return f"{subject} may not use {op}: it has no write permission"
     if permission not in (permissions.READ, permissions.WRITE):
         return f"{subject} may not use {op}: admin permission is required"
     if key_owner.permissions.roles:
-        target = f"the key range [{span[0]!r}, {span[1]!r})" if span else f"the prefix {key}" if is_prefix else key
+        target_description = (
+            f"the key range [{key_range[0]!r}, {key_range[1]!r})"
+            if key_range
+            else f"the prefix {key}"
+            if is_prefix
+            else key
+        )
         roles = _format_paths(tuple(key_owner.permissions.roles))
-        return f"{subject} may not {permission} {target}; its roles are {roles}"
+        return f"{subject} may not {permission} {target_description}; its roles are {roles}"
     if (
         is_prefix
         and key_owner.permissions.find_missing(
@@ -287,11 +299,16 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
             f"{subject} may {permission} {key} and the keys below it, but the prefix {key} also matches {key}2: "
             f"use {key}/"
         )
-    target = (f"the prefix {key}" if key else "all keys") if is_prefix else key
-    grants = [f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths]
-    return f"{subject} may not {permission} {target}; it may {' and '.join(grants) or 'not access any key'}"
+    target_description = (f"the prefix {key}" if key else "all keys") if is_prefix else key
+    granted_permissions = [
+        f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths
+    ]
+    return (
+        f"{subject} may not {permission} {target_description}; "
+        f"it may {' and '.join(granted_permissions) or 'not access any key'}"
+    )
 
 
 def _format_paths(paths: tuple[str, ...]) -> str:
-    suffix = f" and {len(paths) - MAX_LISTED_PATHS} more" if len(paths) > MAX_LISTED_PATHS else ""
-    return ", ".join(paths[:MAX_LISTED_PATHS]) + suffix
+    truncation_note = f" and {len(paths) - MAX_LISTED_PATHS} more" if len(paths) > MAX_LISTED_PATHS else ""
+    return ", ".join(paths[:MAX_LISTED_PATHS]) + truncation_note

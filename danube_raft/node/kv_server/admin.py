@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
-from danube_raft.kv.user_copies import find_copies
+from danube_raft.kv.user_copies import find_user_record_copies
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.access import Access
@@ -24,7 +24,7 @@ from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, describe_interpreter
-from danube_raft.wire.arguments import USER_COPIES_PREFIX
+from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.cluster_operations import (
@@ -53,15 +53,15 @@ from danube_raft.wire.status import (
 
 DIAGNOSTICS_OP = "diagnostics"
 USAGE_IDLE_TIMEOUT_MS = 30_000
-USAGE_REPORT_WORK_UNITS = 5_000
+USAGE_REPORT_READ_BUDGET_COST = 5_000
 """Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
 MEMBER_QUERY_RETRY_MS = 300
 MEMBER_CHANGE_TIMEOUT_MS = 1_000
 """A membership change fails as Uncertain if the leader does not respond within this time."""
-ANNOUNCE_INTERVAL_MS = 1_000
+ETCD_URL_CHECK_INTERVAL_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
 
-USER_STATUS_FIELDS: Final = (
+NON_ADMIN_STATUS_FIELDS: Final = (
     "node_id",
     "cluster_id",
     "role",
@@ -117,9 +117,9 @@ class StatusService(Service):
         """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
 
     def _queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        status_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
-        self._pending_requests.add(status_id, request)
-        self._unsent_request_ids.add(status_id)
+        status_request_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
+        self._pending_requests.add(status_request_id, request)
+        self._unsent_request_ids.add(status_request_id)
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
@@ -169,10 +169,12 @@ class StatusService(Service):
         machine = self._replica.machine
         if machine.feature_level == 1:
             return {}
-        user_copy_count = len(find_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
+        copied_user_record_count = (
+            len(find_user_record_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
+        )
         return {
-            "user_copies": user_copy_count,
-            "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - user_copy_count,
+            "user_copies": copied_user_record_count,
+            "other_users_keys": machine.history.count(*prefix_range(LEGACY_USERS_PREFIX)) - copied_user_record_count,
         }
 
     def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
@@ -189,9 +191,11 @@ class StatusService(Service):
             "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
         # Consensus omits most fields until the log-writer has read the log.
-        user_status = cast("NodeStatus", {name: result[name] for name in USER_STATUS_FIELDS if name in result})
+        non_admin_status = cast(
+            "NodeStatus", {name: result[name] for name in NON_ADMIN_STATUS_FIELDS if name in result}
+        )
         for request in requests:
-            self._replica.respond(request, StatusResult(result if self._access.is_admin(request) else user_status))
+            self._replica.respond(request, StatusResult(result if self._access.is_admin(request) else non_admin_status))
 
 
 class UsageService(Service):
@@ -207,20 +211,20 @@ class UsageService(Service):
         self._create_usage_collector = partial(
             Usage, host.peer_address, access.display_name, access.can_forward_client_host, watch_service.find_origin
         )
-        self._collect_until = 0
+        self._collection_ends_at = 0
 
     def _serve_usage(self, request: ClientRequest, now: int) -> None:
         replies = self._replica.replies
         usage = replies.usage = replies.usage or self._create_usage_collector(now)
-        self._collect_until = now + USAGE_IDLE_TIMEOUT_MS
+        self._collection_ends_at = now + USAGE_IDLE_TIMEOUT_MS
         watches = [watch_request.origin for watch_request in self._watch_service.requests()]
-        self._read_queue.spend_budget(len(watches) + USAGE_REPORT_WORK_UNITS, 0)
+        self._read_queue.spend_budget(len(watches) + USAGE_REPORT_READ_BUDGET_COST, 0)
         self._replica.respond(request, UsageResult(usage.report(watches, now)))
 
     def finish_iteration(self, now: int) -> None:
         """Call this at the end of each event-loop iteration while counting is active."""
         replies = self._replica.replies
-        if now >= self._collect_until:
+        if now >= self._collection_ends_at:
             replies.usage = None
         elif replies.usage is not None:
             replies.usage.tick(now)
@@ -245,16 +249,18 @@ class MemberService(Service):
         self._request_ids = itertools.count(1)
         self._unsent_leader_requests: dict[WireArray, LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""
-        self._retry_at = 0
+        self._next_query_retry_at = 0
 
     def _queue_request(self, request: ClientRequest, now: int) -> None:
-        query = (request.fields[OP], *request.fields[ARGS:])
-        leader_request = self._unsent_leader_requests.get(query) or LeaderRequest(next(self._request_ids), query)
+        op_and_args = (request.fields[OP], *request.fields[ARGS:])
+        leader_request = self._unsent_leader_requests.get(op_and_args) or LeaderRequest(
+            next(self._request_ids), op_and_args
+        )
         if request.fields[OP] == "change_members":
             request = request._replace(deadline=min(request.deadline, now + MEMBER_CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
         self._pending_requests.add(leader_request, request)
-        self._unsent_leader_requests[query] = leader_request
+        self._unsent_leader_requests[op_and_args] = leader_request
         self.wake()
 
     def _on_leader_result(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
@@ -280,16 +286,16 @@ class MemberService(Service):
         if not len(self._pending_requests):
             self._unsent_leader_requests.clear()
             return
-        to_send = list(self._unsent_leader_requests.values())
-        if now >= self._retry_at:
+        requests_to_send = list(self._unsent_leader_requests.values())
+        if now >= self._next_query_retry_at:
             for pending_request in self._pending_requests.keys():  # noqa: SIM118 -- not a dict
                 op_name, *_ = pending_request.request
-                if op_name != "change_members" and pending_request not in to_send:
-                    to_send.append(pending_request)
-            self._retry_at = now + MEMBER_QUERY_RETRY_MS
-        self._replica.send(*to_send)
+                if op_name != "change_members" and pending_request not in requests_to_send:
+                    requests_to_send.append(pending_request)
+            self._next_query_retry_at = now + MEMBER_QUERY_RETRY_MS
+        self._replica.send(*requests_to_send)
         self._unsent_leader_requests.clear()
-        self.wake(min(self._retry_at, self._pending_requests.deadline))
+        self.wake(min(self._next_query_retry_at, self._pending_requests.deadline))
 
 
 class LeadershipService(Service):
@@ -320,7 +326,9 @@ class LeadershipService(Service):
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         term_and_leader = self._term_and_leader
-        for _, request in self._pending_polls.pop_matching(lambda last_seen: last_seen != term_and_leader):
+        for _, request in self._pending_polls.pop_matching(
+            lambda seen_term_and_leader: seen_term_and_leader != term_and_leader
+        ):
             self._respond(request)
 
     def tick(self, now: int) -> None:
@@ -346,22 +354,24 @@ class EtcdUrlAnnouncer(Service):
         self._etcd_url = replica.config.etcd_url
 
     def role_changed(self, now: int) -> None:
-        self.wake(now + ANNOUNCE_INTERVAL_MS)
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)
 
     def state_replaced(self, now: int) -> None:
-        self.wake(now + ANNOUNCE_INTERVAL_MS)
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)
 
     def tick(self, now: int) -> None:
         """Propose an announcement if the state differs from the configuration."""
         machine, role = self._replica.machine, self._replica.role
-        node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed
+        node_id, is_reachable_without_key = self._replica.identity.node_id, self._replica.config.is_exposed
         is_url_announced = machine.etcd_urls.get(node_id, "") == self._etcd_url
-        if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_exposed:
+        if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_reachable_without_key:
             self.wake(NEVER)
             return
         if role.is_member and role.leader_id:
             if machine.feature_level > 2:
-                self._write_service.propose_command(build_command(AnnounceOp(self._etcd_url, is_exposed), min_count=2))
+                self._write_service.propose_command(
+                    build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)
+                )
             elif machine.feature_level == 2 and not is_url_announced:
                 self._write_service.propose(AnnounceOp(self._etcd_url))
-        self.wake(now + ANNOUNCE_INTERVAL_MS)
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)

@@ -30,7 +30,7 @@ from danube_raft.errors import (
     NoSpace,
     RequestTooLarge,
 )
-from danube_raft.kv.accounts import MEMBER_EXPOSED
+from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort
@@ -51,7 +51,7 @@ UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
 SHUTDOWN_WAIT_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
-ENOUGH_SPACE = DiskSpaceStatus(low=False)
+ENOUGH_DISK_SPACE_STATUS = DiskSpaceStatus(low=False)
 UNKNOWN_INDEX = -1
 FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
@@ -65,26 +65,26 @@ class Admission(Service):
     def __init__(self, replica: Replica) -> None:
         self.messages = {
             ReadReady: self._on_read_ready,
-            DiskSpaceStatus: self._on_space_changed,
-            TransferLeadershipReply: self._on_transfer_reply,
+            DiskSpaceStatus: self._on_disk_space_status,
+            TransferLeadershipReply: self._on_leadership_transfer_reply,
         }
         self.caught_up = False
         self._replica = replica
-        self._catch_up_index = UNKNOWN_INDEX
+        self._catch_up_target_index = UNKNOWN_INDEX
         """Reads are served once everything up to this index is applied."""
         self._send_read_index_at = NEVER
         self._next_read_index_id = FIRST_READ_INDEX_ID
         self._initial_commit_index = UNKNOWN_INDEX
         """Stale reads are served once everything that was known to be committed at the start is applied."""
-        self._open_port_at = NEVER
-        self._disk_space_status = ENOUGH_SPACE
+        self._client_port_open_deadline = NEVER
+        self._disk_space_status = ENOUGH_DISK_SPACE_STATUS
         self._shutdown_deadline = NEVER
         self._leadership_transfer_reply: TransferLeadershipReply | None = None
 
     def start(self, now: int) -> None:
-        self._open_port_at = now + self._replica.config.election_max_ms
-        self.listen_for_entries()
-        self.wake(self._open_port_at)
+        self._client_port_open_deadline = now + self._replica.config.election_max_ms
+        self.subscribe_to_applied_entries()
+        self.wake(self._client_port_open_deadline)
 
     def check(self, request: ClientRequest) -> None:
         """Raise an error if the request cannot be admitted."""
@@ -97,23 +97,23 @@ class Admission(Service):
                 f"{min_revision[MIN_REVISION_CLUSTER_ID]}: use endpoints of one cluster only"
             )
         # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
-        declaration = OPERATIONS[request.fields[OP]]
-        kind = READ if declaration.name == "lock_list" else declaration.kind
-        if not self._replica.role.is_member and kind in (READ, WATCH, WRITE):
+        op_declaration = OPERATIONS[request.fields[OP]]
+        op_kind = READ if op_declaration.name == "lock_list" else op_declaration.kind
+        if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
-        if kind == WRITE:
+        if op_kind == WRITE:
             if request.size > MAX_REQUEST_BYTES:
                 raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {MAX_REQUEST_BYTES}")
             feature_level = self._replica.machine.feature_level
-            if feature_level < 3 or feature_level < declaration.feature_level:
+            if feature_level < 3 or feature_level < op_declaration.feature_level:
                 self._check_feature_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
-                raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_EXPOSED)
-        if self.caught_up or kind not in (READ, WATCH, WRITE):
+                raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
+        if self.caught_up or op_kind not in (READ, WATCH, WRITE):
             return
         can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
-        if not (can_serve_stale and kind == READ and request.fields[CONSISTENCY] == STALE):
+        if not (can_serve_stale and op_kind == READ and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
 
     def _check_feature_level(self, request: ClientRequest) -> None:
@@ -133,7 +133,7 @@ class Admission(Service):
 
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
-        if self._disk_space_status == ENOUGH_SPACE or OPERATIONS[request.fields[OP]].kind != WRITE:
+        if self._disk_space_status == ENOUGH_DISK_SPACE_STATUS or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         if self._disk_space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
@@ -149,7 +149,7 @@ class Admission(Service):
         """Request a read index once there is a leader to confirm it."""
         if self._initial_commit_index == UNKNOWN_INDEX:
             self._initial_commit_index = self._replica.role.commit_index
-        if self._catch_up_index == UNKNOWN_INDEX:
+        if self._catch_up_target_index == UNKNOWN_INDEX:
             self._send_read_index_at = now if self._replica.role.leader_id else NEVER
             self.wake()
 
@@ -157,19 +157,19 @@ class Admission(Service):
         self.wake()
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
-        if reply.id < FIRST_READ_INDEX_ID or self._catch_up_index != UNKNOWN_INDEX:
+        if reply.id < FIRST_READ_INDEX_ID or self._catch_up_target_index != UNKNOWN_INDEX:
             return
         if reply.index != UNKNOWN_INDEX:
-            self._catch_up_index, self._send_read_index_at = reply.index, NEVER
+            self._catch_up_target_index, self._send_read_index_at = reply.index, NEVER
         elif self._send_read_index_at != NEVER:
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
 
-    def _on_space_changed(self, space: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._disk_space_status = space
-        if space.read_only_index >= 0:
+    def _on_disk_space_status(self, disk_space_status: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
+        self._disk_space_status = disk_space_status
+        if disk_space_status.read_only_index >= 0:
             # This node never stores anything after that index.
-            self._catch_up_index, self._send_read_index_at = space.read_only_index, NEVER
+            self._catch_up_target_index, self._send_read_index_at = disk_space_status.read_only_index, NEVER
             self.wake()
 
     def tick(self, now: int) -> None:
@@ -179,14 +179,14 @@ class Admission(Service):
             self._send_read_index_at = now + READ_INDEX_RETRY_MS
             self._replica.send(ReadIndex(self._next_read_index_id))
             self._next_read_index_id += 1
-        if UNKNOWN_INDEX < self._catch_up_index <= self._replica.machine.applied_index:
+        if UNKNOWN_INDEX < self._catch_up_target_index <= self._replica.machine.applied_index:
             self.caught_up = True
-            self.listen_for_entries(False)
-        if self.caught_up or now >= self._open_port_at:
-            if self._open_port_at != NEVER:
+            self.subscribe_to_applied_entries(False)
+        if self.caught_up or now >= self._client_port_open_deadline:
+            if self._client_port_open_deadline != NEVER:
                 self._replica.outbox.append((CLIENTS, OpenPort()))
-            self._open_port_at = NEVER
-        self.wake(min(self._send_read_index_at, self._open_port_at))
+            self._client_port_open_deadline = NEVER
+        self.wake(min(self._send_read_index_at, self._client_port_open_deadline))
 
     def advance_shutdown(self, waiting_writes: int, now: int) -> bool:
         """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
@@ -203,7 +203,7 @@ class Admission(Service):
             self._replica.identity.node_id,
         )
 
-    def _on_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
+    def _on_leadership_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
         self._leadership_transfer_reply = reply
 
 
@@ -218,7 +218,7 @@ class AuthGuard:
         self._admission = admission
         self._auth_marker = auth_marker
         self._is_auth_marked_on_disk = auth_marker.read()
-        self._is_node_exposed = replica.config.is_exposed
+        self._is_reachable_without_key = replica.config.is_exposed
 
     def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
@@ -229,8 +229,8 @@ class AuthGuard:
                 self._auth_marker.write(is_auth_enabled)
             except DiskFailed as error:
                 log.warning("cannot record whether authentication is enabled: %s", error.message)
-        if not (is_auth_enabled and self._is_node_exposed):
+        if not (is_auth_enabled and self._is_reachable_without_key):
             return True
         if self._admission.caught_up:
-            raise self._auth_marker.exposure_error()
+            raise self._auth_marker.exposed_without_auth_error()
         return False

@@ -27,7 +27,7 @@ from hashlib import blake2b
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import RESULT_STATUS, Result, error_message
+from danube_raft.kv.results import RESULT_STATUS_INDEX, Result, error_message
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import PendingRequests, ProposalPacer, Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
@@ -42,11 +42,11 @@ from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import TxnOp
 
 DELETE_PREFIX_OP = "delete_prefix"
-MAX_UNQUEUED_DELETE_KEYS = 10
+QUEUE_BYPASS_MAX_KEYS = 10
 """A request that deletes at most this many keys bypasses the queue."""
 CHUNK_SIZE_DIVISOR = 10
 """A chunk has at most `delete_max_keys / CHUNK_SIZE_DIVISOR` keys. Smaller requests are batched up to the same size."""
-HISTORY_OVERFLOW_FACTOR = 2
+HISTORY_BACKPRESSURE_FACTOR = 2
 """Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
 COMPACTION_CHECK_INTERVAL_MS = 20
 """Interval between checks for that compaction."""
@@ -81,9 +81,9 @@ class DeleteChunks:
         while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
             self.next_serial += 1
             self.deleted_keys += _count_deleted_keys(result)
-            self.is_last_chunk_rejected = result[RESULT_STATUS] != STATUS_OK
+            self.is_last_chunk_rejected = result[RESULT_STATUS_INDEX] != STATUS_OK
 
-    def add_count_to_result(self, result: WireArray) -> WireArray:
+    def add_deleted_count_to_result(self, result: WireArray) -> WireArray:
         """Add the chunks' count to the request's result.
 
         A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
@@ -128,7 +128,7 @@ class DeleteService(Service):
         self._write_handlers = {
             DELETE_PREFIX_OP: write_service.write,
             "lease_revoke": write_service.write,
-            "txn": write_service.write_with_reads,
+            "txn": write_service.propose_read_heavy_write,
         }
         self.operations = dict.fromkeys(self._write_handlers, self._route_request)
         self._max_unchunked_keys = replica.config.delete_max_keys
@@ -146,12 +146,12 @@ class DeleteService(Service):
     def _route_request(self, request: ClientRequest, now: int) -> None:
         key_count, chunks = self._count_affected_keys(request), None
         if request.fields[OP] == DELETE_PREFIX_OP:
-            chunks = self._track_chunks(request)
+            chunks = self._create_chunk_tracker(request)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
-            request = request._replace(on_success=partial(self._respond_unchunked, chunks))
+            request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
-        if key_count <= MAX_UNQUEUED_DELETE_KEYS and chunks is None:
+        if key_count <= QUEUE_BYPASS_MAX_KEYS and chunks is None:
             self._write_handlers[request.fields[OP]](request, now)
             return
         delete = LargeDelete(request, key_count, chunks)
@@ -162,14 +162,17 @@ class DeleteService(Service):
     def _count_affected_keys(self, request: ClientRequest) -> int:
         machine, op = self._replica.machine, parse_operation(request.fields)
         if isinstance(op, TxnOp):
-            history, reserved = machine.history, machine.reserved
-            return max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
+            mvcc_history, reserved_keys = machine.history, machine.reserved
+            return max(
+                max_deleted_keys(mvcc_history, reserved_keys, op.then),
+                max_deleted_keys(mvcc_history, reserved_keys, op.else_),
+            )
         if isinstance(op, DeletePrefixOp):
             return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
         lease = machine.leases.get(request.parse(LeaseRevokeOp).lease)
         return 0 if lease is None else len(lease.keys)
 
-    def _track_chunks(self, request: ClientRequest) -> DeleteChunks:
+    def _create_chunk_tracker(self, request: ClientRequest) -> DeleteChunks:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
         identity = self._replica.identity
         self._request_count += 1
@@ -178,7 +181,7 @@ class DeleteService(Service):
         chunks.count_applied_chunks(self._replica.machine)
         return chunks
 
-    def fail_queued(self) -> None:
+    def fail_queued_deletes(self) -> None:
         """Fail all queued requests on shutdown, so that their clients continue on another node."""
         for delete, _ in self._pending_deletes.pop_matching(lambda _: True):
             self._fail(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
@@ -199,14 +202,14 @@ class DeleteService(Service):
             if delete.is_finished:
                 continue
             if delete.chunks is None:
-                self._propose_unchunked(delete, now)
+                self._propose_unchunked_deletes(delete, now)
             else:
-                self._advance_chunked(delete, delete.chunks, now)
+                self._advance_chunked_delete(delete, delete.chunks, now)
         self.wake(self._pending_deletes.deadline)
         if self._delete_queue:
             self.wake(self._proposal_pacer.ready_at)
 
-    def _propose_unchunked(self, delete: LargeDelete, now: int) -> None:
+    def _propose_unchunked_deletes(self, delete: LargeDelete, now: int) -> None:
         """Propose a request together with the following requests that fit into the same entry."""
         batched_deletes, key_count = [delete], delete.key_count
         while (
@@ -226,15 +229,17 @@ class DeleteService(Service):
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose(build_command(ExpireOp(leases=())), now)
 
-    def _advance_chunked(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
+    def _advance_chunked_delete(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
         machine, prefix = self._replica.machine, delete.request.parse(DeletePrefixOp).prefix
         sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
         chunks.count_applied_chunks(machine)
         result = machine.sessions.cached_result(sender, serial) if serial else None
-        is_applied = bool(serial) and machine.sessions.has_seen(sender, serial)
-        remaining_keys = 0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
-        if result is not None or (not serial and not remaining_keys):
+        is_applied = bool(serial) and machine.sessions.may_have_applied_request(sender, serial)
+        remaining_key_count = (
+            0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
+        )
+        if result is not None or (not serial and not remaining_key_count):
             self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
         elif delete.is_final_command_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
             # A snapshot replaced the state, or the client's session has discarded the result.
@@ -245,7 +250,7 @@ class DeleteService(Service):
             delete.chunks = None
             self._delete_queue.appendleft(delete)
         elif (
-            remaining_keys > (self._max_keys_per_chunk if serial else 0)
+            remaining_key_count > (self._max_keys_per_chunk if serial else 0)
             and not chunks.is_last_chunk_rejected
             and chunks.next_serial < SESSION_SERIAL_WINDOW
         ):
@@ -258,10 +263,10 @@ class DeleteService(Service):
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
-        is_history_overflowing = len(history.events) > HISTORY_OVERFLOW_FACTOR * config.history_max_events
+        is_history_overflowing = len(history.events) > HISTORY_BACKPRESSURE_FACTOR * config.history_max_events
         if (
             is_history_overflowing
-            and history.next_compaction(config.history_max_events, config.history_max_bytes) is not None
+            and history.next_compaction_revision(config.history_max_events, config.history_max_bytes) is not None
         ):
             self._delete_queue.appendleft(delete)
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
@@ -287,12 +292,12 @@ class DeleteService(Service):
 
     # ---------------------------------------------------------------- responses
 
-    def _respond_unchunked(
+    def _respond_to_unchunked_delete(
         self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: WireArray
     ) -> None:
         """Respond to a request that was proposed as a single command."""
         chunks.count_applied_chunks(self._replica.machine)
-        fields = chunks.add_count_to_result(result)
+        fields = chunks.add_deleted_count_to_result(result)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
     def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
@@ -300,7 +305,7 @@ class DeleteService(Service):
         self._remove_pending(delete)
         status, revision, fields = result
         if status == STATUS_OK:
-            fields = chunks.add_count_to_result(fields)
+            fields = chunks.add_deleted_count_to_result(fields)
         elif chunks.deleted_keys:
             self._fail(delete, "the user's permissions changed")
             return

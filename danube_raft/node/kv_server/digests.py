@@ -64,7 +64,7 @@ NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch
 log = logging.getLogger("danube_raft.kv_server")
 
 
-class _Comparison(NamedTuple):
+class _DigestComparison(NamedTuple):
     """The verdict on the digest at a log index."""
 
     entry_index: int
@@ -94,7 +94,7 @@ class DigestService(Service):
         level_raiser: LevelRaiser,
         level_confirmation: LevelConfirmation,
     ) -> None:
-        self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_reports)}
+        self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_digest_reports)}
         self._replica = replica
         self._admission = admission
         self._write_service = write_service
@@ -102,26 +102,26 @@ class DigestService(Service):
         self._level_confirmation = level_confirmation
         self._snapshot_dir = snapshot_dir
         self._hash_job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
-        self._hashed_index = 0
+        self._last_hashed_log_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
         self._comparable_digest_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
         """Indexes of the digests that were requested while this process was serving."""
-        self._last_request_at = 0
+        self._last_digest_request_at = 0
         """Time at which this node last proposed or applied a digest request."""
-        self._last_comparison = _Comparison(0, NO_VERDICT)
+        self._last_comparison = _DigestComparison(0, NO_VERDICT)
         self._mismatch_description = ""
-        self._computed_count = self._failed_count = 0
+        self._computed_digest_count = self._failed_digest_count = 0
         self._has_requested_digest = False
 
     def start(self, now: int) -> None:
         """Start the digest interval, and reschedule after the first entry, which lists the members of a new cluster."""
-        self.listen_for_entries()
-        self._last_request_at = now
-        self._replica.machine.digests.on_change = self.listen_for_entries
+        self.subscribe_to_applied_entries()
+        self._last_digest_request_at = now
+        self._replica.machine.digests.on_change = self.subscribe_to_applied_entries
 
     def state_replaced(self, now: int) -> None:
         """Discard the digests of the old state, which do not apply to the new state."""
-        self._replica.machine.digests.on_change = self.listen_for_entries
+        self._replica.machine.digests.on_change = self.subscribe_to_applied_entries
         self._comparable_digest_indexes.clear()
         self._hash_job_runner.abandon(now)
         self.wake()
@@ -132,26 +132,26 @@ class DigestService(Service):
 
     def entry_applied(self, entry: Entry, now: int) -> None:
         machine, index = self._replica.machine, entry.index
-        self.listen_for_entries(False)
+        self.subscribe_to_applied_entries(False)
         self.wake()
         if machine.digests.requested_index != index:
             return
-        self._last_request_at = now
+        self._last_digest_request_at = now
         if not self._admission.caught_up:
             # A new cluster's readiness waits for this digest, so request another immediately.
             self._has_requested_digest = False
             return
         if self._last_comparison.verdict.is_majority_possible:
-            self._compare_reports(self._last_comparison.entry_index, wait_for_reports=False)
+            self._compare_digest_reports(self._last_comparison.entry_index, wait_for_reports=False)
         self._comparable_digest_indexes.append(index)
         if self._hash_job_runner.is_busy:
             log.info(
                 "skipped the digest at index %d: the digest at index %d is still in progress",
                 index,
-                self._hashed_index,
+                self._last_hashed_log_index,
             )
             return
-        self._hashed_index = index
+        self._last_hashed_log_index = index
         self._hash_job_runner.start(
             DIGEST_PROCESS_NAME, partial(hash_state, machine), partial(self._on_hash_done, index), now
         )
@@ -160,24 +160,24 @@ class DigestService(Service):
     def tick(self, now: int) -> None:
         """Poll the hashing job, compare new reports, and request the next digest if it is due."""
         self._hash_job_runner.tick(now)
-        for index in self._replica.machine.digests.pop_updated_indexes():
-            self._compare_reports(index)
+        for index in self._replica.machine.digests.pop_indexes_with_new_reports():
+            self._compare_digest_reports(index)
             self._level_raiser.record_reports(index)
             self._level_confirmation.record_reports(index)
-        if now >= self._next_request_at:
-            self._last_request_at, self._has_requested_digest = now, True
+        if now >= self._next_digest_request_at:
+            self._last_digest_request_at, self._has_requested_digest = now, True
             self._write_service.propose(DigestOp())
-        self.wake(min(self._hash_job_runner.poll_at, self._next_request_at))
+        self.wake(min(self._hash_job_runner.poll_at, self._next_digest_request_at))
 
     def _on_hash_done(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
         if outcome is ABANDONED:
             return
         if isinstance(outcome, JobFailure):
-            self._failed_count += 1
+            self._failed_digest_count += 1
             log.warning("failed to compute the digest at index %d: %s", index, outcome.reason)
             return
-        self._computed_count += 1
-        if not self._replica.machine.digests.is_tracked(index):
+        self._computed_digest_count += 1
+        if not self._replica.machine.digests.accepts_reports_for_index(index):
             log.warning(
                 "the digest at index %d cannot be compared: more than %d newer digests were requested while it was "
                 "computed",
@@ -190,7 +190,7 @@ class DigestService(Service):
                 DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)
             )
 
-    def _compare_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
+    def _compare_digest_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
         machine, node_id = self._replica.machine, self._replica.identity.node_id
         if index not in self._comparable_digest_indexes or not machine.configuration:
             return
@@ -208,7 +208,7 @@ class DigestService(Service):
         previous_comparison = self._last_comparison
         if index < previous_comparison.entry_index:
             return
-        self._last_comparison = _Comparison(index, verdict)
+        self._last_comparison = _DigestComparison(index, verdict)
         if wait_for_reports and (verdict.is_majority_possible or self._last_comparison == previous_comparison):
             return
         if verdict.has_mismatch:
@@ -237,23 +237,27 @@ class DigestService(Service):
 
     def _log_mismatch(self, index: int, verdict: Verdict, hashes: str) -> None:
         diverged_members = ", ".join(map(self._describe_member, verdict.diverged))
-        conclusion = (
+        verdict_text = (
             f"{diverged_members} differs from the majority"
             if diverged_members
             else "no majority of voters agrees, so the correct state is unknown"
         )
-        self._mismatch_description = f"replica states differ at index {index}: {conclusion} ({hashes})"
+        self._mismatch_description = f"replica states differ at index {index}: {verdict_text} ({hashes})"
         log.warning("%s", self._mismatch_description, extra={"fields": {"digest_index": index}})
 
     @property
-    def _next_request_at(self) -> int:
+    def _next_digest_request_at(self) -> int:
         """Time at which this node requests the next digest.
 
         A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any
         node can report.
         """
         interval_ms = self._level_raiser.digest_interval_ms(is_first_request=not self._has_requested_digest)
-        return NEVER if interval_ms is None or self._hash_job_runner.is_busy else self._last_request_at + interval_ms
+        return (
+            NEVER
+            if interval_ms is None or self._hash_job_runner.is_busy
+            else self._last_digest_request_at + interval_ms
+        )
 
     # ---------------------------------------------------------------- clients
 
@@ -264,12 +268,14 @@ class DigestService(Service):
         """
         if not self._hash_job_runner.is_busy:
             self._write_service.write(request, now)
-        elif self._hashed_index in self._comparable_digest_indexes:
-            self._replica.respond(request, DigestResult(self._hashed_index))
+        elif self._last_hashed_log_index in self._comparable_digest_indexes:
+            self._replica.respond(request, DigestResult(self._last_hashed_log_index))
         else:
-            raise Overloaded(f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly")
+            raise Overloaded(
+                f"the obsolete digest at index {self._last_hashed_log_index} has not finished yet; retry shortly"
+            )
 
-    def _serve_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _serve_digest_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests
         index = op.index or digests.requested_index
         rows = [DigestRow(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
@@ -283,6 +289,6 @@ class DigestService(Service):
             "digest_index": self._last_comparison.entry_index,
             "digest_difference": self._mismatch_description,
             "digest_pid": self._hash_job_runner.pid,
-            "digests": self._computed_count,
-            "digests_failed": self._failed_count,
+            "digests": self._computed_digest_count,
+            "digests_failed": self._failed_digest_count,
         }

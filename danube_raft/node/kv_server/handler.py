@@ -71,12 +71,12 @@ from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 
-CREDIT_REPORT_DELAY_MS = 200
-CREDIT_THRESHOLD_DIVISOR = 16
-"""Applied entries are reported after `CREDIT_REPORT_DELAY_MS`, or when they reach
-`unapplied_max_bytes / CREDIT_THRESHOLD_DIVISOR` bytes."""
+APPLIED_INDEX_REPORT_DELAY_MS = 200
+APPLIED_REPORT_BYTES_DIVISOR = 16
+"""Applied entries are reported after `APPLIED_INDEX_REPORT_DELAY_MS`, or when they reach
+`unapplied_max_bytes / APPLIED_REPORT_BYTES_DIVISOR` bytes."""
 
-PROGRESS_INTERVAL_NS = 1_000_000_000
+APPLY_PROGRESS_INTERVAL_NS = 1_000_000_000
 """Interval between progress reports while many entries are applied. After a restart, a single message can contain
 64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
 
@@ -88,7 +88,7 @@ def _message_bytes(message: FromClient) -> int:
 class KvServer(Handler):
     """Handler of the kv-server process. `start_job` starts background jobs, and `stopwatch` measures apply time.
 
-    `marker` is None if the node has no data directory.
+    `auth_marker` is None if the node has no data directory.
     """
 
     name = KV
@@ -101,7 +101,7 @@ class KvServer(Handler):
         start_job: StartJob = SlicedJob,
         stopwatch: Stopwatch = null_stopwatch,
         host: Host = NO_HOST,
-        marker: AuthMarker | None = None,
+        auth_marker: AuthMarker | None = None,
     ) -> None:
         config = boot.config
         replica = self.replica = Replica(config, boot.identity, counters)
@@ -119,7 +119,7 @@ class KvServer(Handler):
         self._applied_entry_count = 0
         self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
-        self._credit_reporter = CreditReporter(config)
+        self._applied_index_reporter = AppliedIndexReporter(config)
 
         read_queue = self._read_queue = ReadQueue(replica)
         self.snapshots = SnapshotService(
@@ -127,7 +127,7 @@ class KvServer(Handler):
         )
         self.watches = WatchService(replica, read_queue)
         self.admission = Admission(replica)
-        self._auth_guard = None if marker is None else AuthGuard(replica, self.admission, marker)
+        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, read_queue)
         self.deletes = DeleteService(replica, self.writes)
@@ -161,12 +161,12 @@ class KvServer(Handler):
             # Must follow the services that can deny access in their `tick`.
             self.access,
         )
-        self._connect_services()
+        self._build_dispatch_tables()
 
-    def _connect_services(self) -> None:
+    def _build_dispatch_tables(self) -> None:
         """Build the tables that route operations, messages and timers to the services."""
         self._request_handlers = {
-            op: self.writes.write for op, operation in OPERATIONS.items() if operation.kind == WRITE
+            op: self.writes.write for op, op_declaration in OPERATIONS.items() if op_declaration.kind == WRITE
         }
         """Writes go to `WriteService` by default. Another service can intercept a write and forward it."""
         self._message_handlers: dict[type, list[Callable[[Any, int], None]]] = {}
@@ -212,16 +212,16 @@ class KvServer(Handler):
     def tick(self, now: int) -> None:
         """Run each service that is due, then send the responses."""
         if self._postponed_messages:
-            postponed, self._postponed_messages = self._postponed_messages, []
-            for message in postponed:
+            postponed_messages, self._postponed_messages = self._postponed_messages, []
+            for message in postponed_messages:
                 self._on_client_message(message, now)
         replica = self.replica
-        timers = replica.timers
-        for service, wake_at in timers.items():
+        wake_time_by_service = replica.timers
+        for service, wake_at in wake_time_by_service.items():
             if wake_at <= now:
-                timers[service] = NEVER
+                wake_time_by_service[service] = NEVER
                 service.tick(now)
-        if self._credit_reporter.should_report(len(self.outbox) > 0, now):
+        if self._applied_index_reporter.should_report(len(self.outbox) > 0, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
         if replica.slow_log.log_rate_limiter.due_at <= now:
             replica.slow_log.log_rate_limiter.tick(now)
@@ -236,12 +236,14 @@ class KvServer(Handler):
         if self._postponed_messages:
             return 0
         return min(
-            self._credit_reporter.deadline, self.replica.slow_log.log_rate_limiter.due_at, *self.replica.timers.values()
+            self._applied_index_reporter.deadline,
+            self.replica.slow_log.log_rate_limiter.due_at,
+            *self.replica.timers.values(),
         )
 
     def can_exit(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
-        self.deletes.fail_queued()
+        self.deletes.fail_queued_deletes()
         return not self.admission.caught_up or self.admission.advance_shutdown(
             self.writes.batches.waiting_commands, now
         )
@@ -259,10 +261,10 @@ class KvServer(Handler):
         The port queues only a few unread messages, and then stops processing heartbeats too. If a client disconnects
         as a result, libzmq aborts this process on the next read (`Assertion failed: !_io_error`).
         """
-        size = sum(map(_message_bytes, self._postponed_messages))
-        while size <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
+        postponed_bytes = sum(map(_message_bytes, self._postponed_messages))
+        while postponed_bytes <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
             self._postponed_messages += messages
-            size += sum(map(_message_bytes, messages))
+            postponed_bytes += sum(map(_message_bytes, messages))
 
     def should_accept_key(self, key: str) -> bool:
         """Whether a client with this public key may connect. Without a cluster key, any client may."""
@@ -281,7 +283,7 @@ class KvServer(Handler):
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
-        usage = replica.replies.usage
+        usage_collector = replica.replies.usage
         for raw_request, size in requests:
             try:
                 if needs_authentication:
@@ -292,10 +294,10 @@ class KvServer(Handler):
             except DanubeRaftError as error:
                 self._reject(envelope, raw_request[REQUEST_ID], error)
             else:
-                if usage is not None and (
-                    (sample_weight := next(usage.request_weights)) or size >= LARGE_MESSAGE_BYTES
+                if usage_collector is not None and (
+                    (sample_weight := next(usage_collector.request_weights)) or size >= LARGE_MESSAGE_BYTES
                 ):
-                    usage.count_request((envelope, key, socket_fd, fields), size, sample_weight)
+                    usage_collector.count_request((envelope, key, socket_fd, fields), size, sample_weight)
                 timeout_ms = fields[TIMEOUT_MS]
                 if timeout_ms is None:
                     timeout_ms = self._default_timeout_ms
@@ -307,8 +309,8 @@ class KvServer(Handler):
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
-            framing_rejection = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
-            replica.replies.add_error(envelope, 0, replica.machine.revision, framing_rejection)
+            malformed_request_error = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
+            replica.replies.add_error(envelope, 0, replica.machine.revision, malformed_request_error)
 
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve, queue or reject a request."""
@@ -355,8 +357,8 @@ class KvServer(Handler):
                 applied_bytes += entry_bytes(entry)
                 self._report_progress()
         replica.applied_bytes += applied_bytes
-        self._credit_reporter.record_applied(applied_bytes, now)
-        if replica.applied_bytes >= self.snapshots.wake_at_applied_bytes:
+        self._applied_index_reporter.record_applied(applied_bytes, now)
+        if replica.applied_bytes >= self.snapshots.wakeup_applied_bytes_threshold:
             self.snapshots.wake()
         duration_ns = self._stopwatch() - started_ns
         self._unreported_apply_times_ns.append(duration_ns)
@@ -365,7 +367,7 @@ class KvServer(Handler):
 
     def _report_progress(self) -> None:
         """Report progress if due. Called after each entry, and periodically while a large entry is applied."""
-        if self._stopwatch() - self._progress_reported_at >= PROGRESS_INTERVAL_NS:
+        if self._stopwatch() - self._progress_reported_at >= APPLY_PROGRESS_INTERVAL_NS:
             self.snapshots.files.report_progress()
             self._progress_reported_at = self._stopwatch()
 
@@ -422,7 +424,7 @@ class KvServer(Handler):
         return status
 
 
-class CreditReporter:
+class AppliedIndexReporter:
     """Decides when to report applied entries to consensus, which returns their credit.
 
     The report is piggybacked on another message to consensus, or sent when enough bytes are applied or a timer expires.
@@ -430,7 +432,7 @@ class CreditReporter:
     """
 
     def __init__(self, config: Config) -> None:
-        self._max_unreported_bytes = config.unapplied_max_bytes // CREDIT_THRESHOLD_DIVISOR
+        self._max_unreported_bytes = config.unapplied_max_bytes // APPLIED_REPORT_BYTES_DIVISOR
         self._unreported_bytes = 0
         self.deadline = NEVER
         """Deadline for the next report."""
@@ -439,7 +441,7 @@ class CreditReporter:
         """Record that `size` bytes of entries were applied."""
         self._unreported_bytes += size
         if self.deadline == NEVER:
-            self.deadline = now + CREDIT_REPORT_DELAY_MS
+            self.deadline = now + APPLIED_INDEX_REPORT_DELAY_MS
 
     def should_report(self, can_piggyback: bool, now: int) -> bool:
         """Whether to report now.

@@ -35,13 +35,13 @@ class Housekeeping(Service):
     def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
         self._write_service = write_service
-        self._known_cluster_ms = 0
+        self._last_seen_cluster_time_ms = 0
         self._cluster_time_seen_at = 0
         self._next_expiry_check_at = 0
         self._expiry_proposal_deadline = 0
         """Time at which the in-flight expiry is considered lost, or 0 if none is in flight."""
         self._compaction_pacer = ProposalPacer()
-        self._memory_release = MemoryRelease()
+        self._memory_releaser = MemoryRelease()
         self._is_memory_release_due = False
 
     @property
@@ -49,30 +49,30 @@ class Housekeeping(Service):
         return self._replica.role.role == "leader"
 
     def state_replaced(self, now: int) -> None:
-        self._known_cluster_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
+        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
-        self._is_memory_release_due = self._memory_release.is_due(self._replica.machine, before_bytes)
+        self._is_memory_release_due = self._memory_releaser.is_due(self._replica.machine, before_bytes)
         if self._is_memory_release_due:
             self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
-        self._known_cluster_ms, self._cluster_time_seen_at = role.time_base_ms, role.time_at_ms
+        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = role.time_base_ms, role.time_at_ms
         self._expiry_proposal_deadline = self._next_expiry_check_at = 0
         self._compaction_pacer = ProposalPacer()
-        self.listen_for_entries(self._is_leader)
+        self.subscribe_to_applied_entries(self._is_leader)
         self.wake()
 
     def entry_applied(self, entry: Entry, now: int) -> None:
         """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
-        self._known_cluster_ms, self._cluster_time_seen_at = entry.stamp_ms, now
+        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = entry.stamp_ms, now
         self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def tick(self, now: int) -> None:
         if self._is_memory_release_due:
             self._is_memory_release_due = False
-            self._memory_release.release(self._replica.machine)
+            self._memory_releaser.release(self._replica.machine)
         if not self._is_leader:
             return
         self._maybe_compact(now)
@@ -86,8 +86,8 @@ class Housekeeping(Service):
         pacer, config = self._compaction_pacer, self._replica.config
         pacer.update(now)
         if now >= pacer.ready_at:
-            history = self._replica.machine.history
-            revision = history.next_compaction(config.history_max_events, config.history_max_bytes)
+            mvcc_history = self._replica.machine.history
+            revision = mvcc_history.next_compaction_revision(config.history_max_events, config.history_max_bytes)
             if revision is None:
                 return
             pacer.record_proposal(now)
@@ -101,10 +101,12 @@ class Housekeeping(Service):
 
     def _maybe_expire_leases(self, now: int) -> None:
         config, leases = self._replica.config, self._replica.machine.leases
-        estimated_cluster_ms = self._known_cluster_ms + now - self._cluster_time_seen_at
-        expired_leases = leases.find_expired(estimated_cluster_ms, config.expire_max_leases, config.delete_max_keys)
-        needs_time_checkpoint = now - self._cluster_time_seen_at >= config.lease_checkpoint_ms and len(leases) > 0
-        if expired_leases or needs_time_checkpoint:
+        estimated_cluster_time_ms = self._last_seen_cluster_time_ms + now - self._cluster_time_seen_at
+        expired_leases = leases.find_expired(
+            estimated_cluster_time_ms, config.expire_max_leases, config.delete_max_keys
+        )
+        is_lease_checkpoint_due = now - self._cluster_time_seen_at >= config.lease_checkpoint_ms and len(leases) > 0
+        if expired_leases or is_lease_checkpoint_due:
             self._next_expiry_check_at = now + config.expiry_check_ms
             self._expiry_proposal_deadline = now + MAX_REQUEST_DURATION_MS
             self._write_service.propose(ExpireOp(tuple(expired_leases)), on_applied=self._on_expiry_applied)
@@ -118,5 +120,5 @@ class Housekeeping(Service):
         deadline = self._replica.machine.leases.next_deadline()
         if deadline is None:
             return NEVER
-        delay_ms = min(deadline - self._known_cluster_ms, self._replica.config.lease_checkpoint_ms)
+        delay_ms = min(deadline - self._last_seen_cluster_time_ms, self._replica.config.lease_checkpoint_ms)
         return max(self._next_expiry_check_at, self._cluster_time_seen_at + delay_ms)

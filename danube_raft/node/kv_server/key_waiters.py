@@ -31,8 +31,8 @@ class KeyWaiters(PendingRequests[K]):
         super().__init__(quota)
         self.scanned_revision = 0
         """The revision up to which events have been looked up."""
-        self._tickets_by_prefix: PrefixTable[int] = PrefixTable()
-        self._prefixes_by_ticket: dict[int, Prefixes] = {}
+        self._waiter_ids_by_prefix: PrefixTable[int] = PrefixTable()
+        self._prefixes_by_waiter_id: dict[int, Prefixes] = {}
         """Prefixes by request number."""
 
     def wait(self, key: K, request: ClientRequest, prefixes: Prefixes, revision: int) -> None:
@@ -40,10 +40,10 @@ class KeyWaiters(PendingRequests[K]):
         if not self:
             self.scanned_revision = revision
         self.add(key, request)
-        self._prefixes_by_ticket[self._last_ticket] = prefixes
-        self._tickets_by_prefix.add(self._last_ticket, prefixes)
+        self._prefixes_by_waiter_id[self._last_waiter_id] = prefixes
+        self._waiter_ids_by_prefix.add(self._last_waiter_id, prefixes)
 
-    def pop_changed(self, history: History) -> list[tuple[K, ClientRequest]]:
+    def pop_waiters_of_changed_keys(self, history: History) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose keys may have changed after `scanned_revision`, in arrival order.
 
         Advances `scanned_revision`.
@@ -57,11 +57,13 @@ class KeyWaiters(PendingRequests[K]):
             or len(history.events) - first_event_position > MAX_EVENT_LOOKUPS
         ):
             return self.pop_matching(lambda _: True)
-        matches: list[tuple[int, tuple[K, ClientRequest]]] = []
+        matched_waiters: list[tuple[int, tuple[K, ClientRequest]]] = []
         for event in history.events[first_event_position:]:
-            matches += [(ticket, self._pop(ticket)) for ticket in set(self._tickets_by_prefix.find(event[KEY]))]
-        return [waiter for _, waiter in sorted(matches)]
+            matched_waiters += [
+                (waiter_id, self._pop(waiter_id)) for waiter_id in set(self._waiter_ids_by_prefix.find(event[KEY]))
+            ]
+        return [waiter for _, waiter in sorted(matched_waiters)]
 
     def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
-        self._tickets_by_prefix.remove(ticket, self._prefixes_by_ticket.pop(ticket))
+        self._waiter_ids_by_prefix.remove(ticket, self._prefixes_by_waiter_id.pop(ticket))
         return super()._pop(ticket)

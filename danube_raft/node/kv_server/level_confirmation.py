@@ -46,14 +46,14 @@ class LevelConfirmation(Service):
         self._write_service = write_service
         self._auth_level_reached_index: int | None = None
         """The applied index at which this process first had a state at `AUTH_FEATURE_LEVEL` or higher."""
-        self._batches_before_auth_level: list[Batch] = []
+        self._writes_pending_at_level_raise: list[Batch] = []
         """The batches that were not applied at that time."""
         self._digest_reporter_ids: set[int] = set()
         """The nodes that have reported a digest after that index."""
         self._next_confirmation_at = self._next_digest_request_at = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
-        self.listen_for_entries()
+        self.subscribe_to_applied_entries()
 
     def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
         self._track_feature_level()
@@ -65,35 +65,33 @@ class LevelConfirmation(Service):
         machine = self._replica.machine
         if machine.feature_level >= AUTH_FEATURE_LEVEL and self._auth_level_reached_index is None:
             self._auth_level_reached_index = machine.applied_index
-            self._batches_before_auth_level = self._write_service.batches.unapplied()
+            self._writes_pending_at_level_raise = self._write_service.batches.unapplied()
         if machine.feature_level > AUTH_FEATURE_LEVEL:
             self.wake()
 
-    def _has_batches_before_auth_level(self) -> bool:
+    def _has_writes_from_before_raise(self) -> bool:
         """Whether a batch from before the rise is pending. A later batch does not cancel it, but renumbers it."""
-        if self._batches_before_auth_level:
-            unapplied = set(self._write_service.batches.unapplied())
-            self._batches_before_auth_level = [batch for batch in self._batches_before_auth_level if batch in unapplied]
-        return bool(self._batches_before_auth_level)
+        if self._writes_pending_at_level_raise:
+            unapplied_batches = set(self._write_service.batches.unapplied())
+            self._writes_pending_at_level_raise = [
+                batch for batch in self._writes_pending_at_level_raise if batch in unapplied_batches
+            ]
+        return bool(self._writes_pending_at_level_raise)
 
     def tick(self, now: int) -> None:
         """Propose this node's confirmation if the state lacks it."""
-        is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed_members
-        self.listen_for_entries(is_unconfirmed)
-        if not is_unconfirmed:
+        must_confirm_feature_level = self._replica.identity.node_id in self._replica.machine.unconfirmed_members
+        self.subscribe_to_applied_entries(must_confirm_feature_level)
+        if not must_confirm_feature_level:
             return
-        if (
-            now >= self._next_confirmation_at
-            and self._admission.caught_up
-            and not self._has_batches_before_auth_level()
-        ):
+        if now >= self._next_confirmation_at and self._admission.caught_up and not self._has_writes_from_before_raise():
             self._next_confirmation_at = now + MAX_REQUEST_DURATION_MS
             self._write_service.propose(ConfirmFeatureLevelOp())
         self.wake(now + CONFIRMATION_CHECK_INTERVAL_MS)
 
     def can_report_digest(self) -> bool:
         """Whether this node may report a digest, which counts as its confirmation at level 3."""
-        return self._replica.machine.feature_level != AUTH_FEATURE_LEVEL or not self._has_batches_before_auth_level()
+        return self._replica.machine.feature_level != AUTH_FEATURE_LEVEL or not self._has_writes_from_before_raise()
 
     def record_reports(self, index: int) -> None:
         """Process new reports for the digest at `index`."""
@@ -103,16 +101,16 @@ class LevelConfirmation(Service):
     def _enable_auth(self, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
         needs_digest = machine.feature_level == AUTH_FEATURE_LEVEL
-        unconfirmed_ids = (
+        unconfirmed_member_ids = (
             machine.member_ids - self._digest_reporter_ids if needs_digest else machine.unconfirmed_members
         )
-        if not unconfirmed_ids or machine.users.accounts.is_enabled:
+        if not unconfirmed_member_ids or machine.users.accounts.is_enabled:
             self._write_service.write(request, now)
             return
         if needs_digest and now >= self._next_digest_request_at:
             self._next_digest_request_at = now + MIN_DIGEST_INTERVAL_MS
             self._write_service.propose(DigestOp())
-        members = describe_members(machine, unconfirmed_ids)
+        members = describe_members(machine, unconfirmed_member_ids)
         raise Timeout(
             f"authentication was not enabled: still waiting for {members} to confirm "
             f"feature level {machine.feature_level}, because a member below level {AUTH_FEATURE_LEVEL} would "

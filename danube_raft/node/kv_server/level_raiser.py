@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from danube_raft.config import NEVER
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.reserved import count_internal_keys, is_feature_level_pinned
+from danube_raft.kv.reserved import count_reserved_prefix_keys, is_feature_level_pinned
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
@@ -50,11 +50,11 @@ class LevelRaiser(Service):
     def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
         self._write_service = write_service
-        self._supported_levels: dict[int, int] = {}
+        self._supported_level_by_node_id: dict[int, int] = {}
         """The level in each node's last report."""
         self._readiness_deadline = NEVER
         self._is_readiness_wait_over = False
-        self._blocking_key_count = 0
+        self._upgrade_blocking_key_count = 0
         """Number of keys that last prevented raising the feature level."""
 
     @property
@@ -69,7 +69,7 @@ class LevelRaiser(Service):
         machine = self._replica.machine
         if machine.feature_level > 1 or machine.cluster_ms >= MAX_NEW_CLUSTER_AGE_MS or not machine.configuration:
             return False
-        has_level_1_member = 1 in map(self._supported_levels.get, machine.member_ids)
+        has_level_1_member = 1 in map(self._supported_level_by_node_id.get, machine.member_ids)
         return not has_level_1_member and not is_feature_level_pinned(machine.history, 1)
 
     def role_changed(self, now: int) -> None:
@@ -80,10 +80,10 @@ class LevelRaiser(Service):
 
     def tick(self, now: int) -> None:  # noqa: ARG002
         """End the wait."""
-        if unreported_members := self._describe_unreported_members():
+        if members_with_unknown_level := self._describe_unreported_members():
             log.warning(
                 "the feature level stays at 1 until every member reports its version: no report from %s",
-                unreported_members,
+                members_with_unknown_level,
             )
         self._is_readiness_wait_over = True
 
@@ -91,7 +91,7 @@ class LevelRaiser(Service):
         machine = self._replica.machine
         if self._is_readiness_wait_over or not self._is_bootstrapping():
             return ""
-        return describe_members(machine, machine.member_ids - self._supported_levels.keys())
+        return describe_members(machine, machine.member_ids - self._supported_level_by_node_id.keys())
 
     def digest_interval_ms(self, is_first_request: bool) -> int | None:
         """Return the time between the last digest and this node's next request, or None if it requests none."""
@@ -109,15 +109,15 @@ class LevelRaiser(Service):
         """Process new reports for the digest at `index`. The next digest retries a lost proposal."""
         machine = self._replica.machine
         for node_id in machine.digests.reports_at(index):
-            self._supported_levels[node_id] = machine.digests.supported_level(index, (node_id,))
+            self._supported_level_by_node_id[node_id] = machine.digests.supported_level(index, (node_id,))
         if self._replica.role.role != "leader" or not machine.configuration:
             return
         level = machine.digests.supported_level(index, machine.member_ids)
-        if level > machine.feature_level and self._can_raise(level):
+        if level > machine.feature_level and self._can_raise_feature_level(level):
             log.info("all members support feature level %d: raising it from %d", level, machine.feature_level)
             self._write_service.propose(RaiseFeatureLevelOp(level))
 
-    def _can_raise(self, level: int) -> bool:
+    def _can_raise_feature_level(self, level: int) -> bool:
         machine = self._replica.machine
         if HOLD_FEATURE_LEVEL_KEY in machine.history.records:
             log.debug(
@@ -126,15 +126,15 @@ class LevelRaiser(Service):
                 HOLD_FEATURE_LEVEL_KEY,
             )
             return False
-        blocking_key_count = count_internal_keys(machine.history) if machine.feature_level == 1 else 0
-        if blocking_key_count and blocking_key_count != self._blocking_key_count:
+        upgrade_blocking_key_count = count_reserved_prefix_keys(machine.history) if machine.feature_level == 1 else 0
+        if upgrade_blocking_key_count and upgrade_blocking_key_count != self._upgrade_blocking_key_count:
             log.warning(
                 "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "
                 "there; move them",
-                machine.feature_level, level, " and ".join(RESERVED_PREFIXES), blocking_key_count,
+                machine.feature_level, level, " and ".join(RESERVED_PREFIXES), upgrade_blocking_key_count,
             )  # fmt: skip
-        self._blocking_key_count = blocking_key_count
-        return not blocking_key_count
+        self._upgrade_blocking_key_count = upgrade_blocking_key_count
+        return not upgrade_blocking_key_count
 
     def report(self) -> KvStatus:
         return {"level_awaits": self._describe_unreported_members()}

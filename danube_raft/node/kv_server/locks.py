@@ -51,14 +51,14 @@ class LockService(Service):
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
         prefix = request.parse(LockListOp).prefix
-        held_locks, work_units = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
-        size = count = 0
-        while count < len(held_locks) and size < self._replica.config.page_max_bytes:
-            size += len(held_locks[count].name) + wire_bytes(held_locks[count].holder)
-            count += 1
-        self._read_queue.spend_budget(work_units, size)
-        is_complete = count == len(held_locks) and work_units <= MAX_LOCK_LIST_WORK_UNITS
-        self._replica.respond(request, LockListResult(held_locks[:count], is_complete))
+        held_locks, read_budget_cost = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
+        page_bytes = listed_lock_count = 0
+        while listed_lock_count < len(held_locks) and page_bytes < self._replica.config.page_max_bytes:
+            page_bytes += len(held_locks[listed_lock_count].name) + wire_bytes(held_locks[listed_lock_count].holder)
+            listed_lock_count += 1
+        self._read_queue.spend_budget(read_budget_cost, page_bytes)
+        is_complete = listed_lock_count == len(held_locks) and read_budget_cost <= MAX_LOCK_LIST_WORK_UNITS
+        self._replica.respond(request, LockListResult(held_locks[:listed_lock_count], is_complete))
 
     def _serve_lock_request(self, op: LockOp, request: ClientRequest, now: int) -> None:
         fields, min_revision = request.fields, request.fields[MIN_REVISION]
@@ -66,10 +66,10 @@ class LockService(Service):
         if min_revision is not None:
             fields = replace_operation(fields, op._replace(seen=min_revision[MIN_REVISION_NUMBER]))
         self._write_service.write(
-            request._replace(fields=fields, on_success=partial(self._on_enqueued, wait_until)), now
+            request._replace(fields=fields, on_success=partial(self._on_lock_waiter_enqueued, wait_until)), now
         )
 
-    def _on_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: WireArray) -> None:
+    def _on_lock_waiter_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: WireArray) -> None:
         self._respond_or_wait(LockOp.read_result(result).fencing_token, request._replace(deadline=wait_until))
 
     def _respond_or_wait(self, fencing_token: int, request: ClientRequest, can_wait: bool = True) -> None:
@@ -92,17 +92,17 @@ class LockService(Service):
             self._replica.reject(request, error)
 
     def _read_lock_queue(self, name: str) -> Sequence[Record]:
-        history = self._replica.machine.history
-        if self._cached_revision != history.revision:
+        mvcc_history = self._replica.machine.history
+        if self._cached_revision != mvcc_history.revision:
             self._cached_lock_queues.clear()
-            self._cached_revision = history.revision
+            self._cached_revision = mvcc_history.revision
         if name not in self._cached_lock_queues:
-            self._cached_lock_queues[name] = read_queue(history, name)
+            self._cached_lock_queues[name] = read_queue(mvcc_history, name)
         return self._cached_lock_queues[name]
 
     def _wait_for_key_change(self, fencing_token: int, request: ClientRequest, keys: Prefixes) -> None:
         self._waiting_requests.wait(fencing_token, request, keys, self._replica.machine.revision)
-        self.listen_for_entries()
+        self.subscribe_to_applied_entries()
         self.wake(request.deadline)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
@@ -123,9 +123,9 @@ class LockService(Service):
 
     def tick(self, now: int) -> None:
         """Re-evaluate the waiters whose queue has changed, and respond to those whose wait time has expired."""
-        for fencing_token, request in self._waiting_requests.pop_changed(self._replica.machine.history):
+        for fencing_token, request in self._waiting_requests.pop_waiters_of_changed_keys(self._replica.machine.history):
             self._respond_or_wait(fencing_token, request)
         for fencing_token, request in self._waiting_requests.pop_overdue(now):
             self._respond_or_wait(fencing_token, request, can_wait=False)
-        self.listen_for_entries(len(self._waiting_requests) > 0)
+        self.subscribe_to_applied_entries(len(self._waiting_requests) > 0)
         self.wake(self._waiting_requests.deadline)

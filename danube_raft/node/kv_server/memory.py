@@ -62,7 +62,7 @@ class MemoryRelease:
     def release(self, machine: Machine) -> None:
         """Release the memory that `machine` no longer uses."""
         self._shrink_detector.reset()
-        machine.history.shrink_tables()
+        machine.history.shrink_hash_tables()
         machine.sessions.reallocate()
         if _malloc_trim is not None:
             _malloc_trim(ctypes.c_size_t(0))

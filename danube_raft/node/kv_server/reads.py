@@ -24,7 +24,7 @@ from typing import Final
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
-from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_REVISION, ClientRequest
+from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_WAITING_FOR_REVISION, ClientRequest
 from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
@@ -38,8 +38,8 @@ READ_INDEX_RETRY_MS = 200
 
 ReadBarrier = tuple[int, int]
 """The (revision, round ID) that a read waits for. A component that is 0 does not apply."""
-_BARRIER_REVISION: Final = 0
-_BARRIER_ROUND_ID: Final = 1
+_BARRIER_REVISION_FIELD: Final = 0
+_BARRIER_READ_INDEX_ID_FIELD: Final = 1
 
 ReadHandler = Callable[[ClientRequest, int], None]
 """Serves a request at the given time and reports its cost to `spend_budget`.
@@ -63,7 +63,7 @@ class ReadQueue(Service):
         self._budget_per_iteration = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
         self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         """The remaining budget. The last request of an iteration may exceed it."""
-        self._last_refill_iteration = 0
+        self._last_budget_reset_iteration = 0
         self._requests_by_owner: dict[str | bytes, deque[tuple[ClientRequest, ReadHandler]]] = {}
         """Queued requests by owner, in round-robin order."""
         self._closed_connections: set[bytes] = set()
@@ -81,8 +81,8 @@ class ReadQueue(Service):
         self._response_budget_bytes -= size
 
     def _is_budget_spent(self) -> bool:
-        if self._last_refill_iteration != self._replica.iterations:
-            self._last_refill_iteration = self._replica.iterations
+        if self._last_budget_reset_iteration != self._replica.iterations:
+            self._last_budget_reset_iteration = self._replica.iterations
             self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         return self._work_budget_left <= 0 or self._response_budget_bytes <= 0
 
@@ -156,27 +156,31 @@ class ReadService(Service):
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
         self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.quota)
-        self._next_round_id = 1
+        self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
-        self._unsent_round_read_count = 0
+        self._next_read_index_waiter_count = 0
         """Number of reads that have joined the unsent round."""
-        self._rounds_in_flight: dict[int, int] = {}
+        self._retry_time_by_read_index_id: dict[int, int] = {}
         """Retry time of each round that has no reply yet."""
-        self._confirmed_rounds: dict[int, tuple[int, int]] = {}
+        self._confirmed_read_indexes: dict[int, tuple[int, int]] = {}
         """For each confirmed round, the index that must be applied and the arrival time of the reply."""
 
     def read(self, request: ClientRequest, now: int) -> None:
         """Serve or queue a read. Raises an error if the read is rejected."""
         consistency_level = request.fields[CONSISTENCY]
         if consistency_level == LINEARIZABLE:
-            self._pending_reads.add((0, self._next_round_id), request)
-            self._unsent_round_read_count += 1
+            self._pending_reads.add((0, self._next_read_index_id), request)
+            self._next_read_index_waiter_count += 1
             self.wake()
             return
         min_revision = request.fields[MIN_REVISION]
-        seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
-        if seen_revision and consistency_level != STALE and seen_revision > self._replica.machine.revision:
-            self._pending_reads.add((seen_revision, 0), request)
+        client_seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
+        if (
+            client_seen_revision
+            and consistency_level != STALE
+            and client_seen_revision > self._replica.machine.revision
+        ):
+            self._pending_reads.add((client_seen_revision, 0), request)
             self.wake()
             return
         self._read_queue.serve(request, self._serve_read, now)
@@ -185,34 +189,34 @@ class ReadService(Service):
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
         """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_INDEX_RETRY_MS`."""
-        if reply.index >= 0 and self._rounds_in_flight.pop(reply.id, None) is not None:
-            self._confirmed_rounds[reply.id] = (reply.index, now)
+        if reply.index >= 0 and self._retry_time_by_read_index_id.pop(reply.id, None) is not None:
+            self._confirmed_read_indexes[reply.id] = (reply.index, now)
             self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Retry the outstanding rounds, because rounds that were sent to a previous leader are lost."""
-        if self._replica.role.leader_id and self._rounds_in_flight:
-            self._retry_rounds(set(self._rounds_in_flight))
+        if self._replica.role.leader_id and self._retry_time_by_read_index_id:
+            self._retry_read_index_requests(set(self._retry_time_by_read_index_id))
             self.wake()
 
-    def _retry_rounds(self, rounds: set[int]) -> None:
+    def _retry_read_index_requests(self, rounds: set[int]) -> None:
         """Move the reads of these rounds to the next round."""
         for round_id in rounds:
-            del self._rounds_in_flight[round_id]
+            del self._retry_time_by_read_index_id[round_id]
 
         def move_to_next_round(barrier: ReadBarrier) -> ReadBarrier:
-            if barrier[_BARRIER_ROUND_ID] not in rounds:
+            if barrier[_BARRIER_READ_INDEX_ID_FIELD] not in rounds:
                 return barrier
-            self._unsent_round_read_count += 1
-            return 0, self._next_round_id
+            self._next_read_index_waiter_count += 1
+            return 0, self._next_read_index_id
 
         self._pending_reads.replace_keys(move_to_next_round)
 
     def _send_read_index(self, now: int) -> None:
-        self._rounds_in_flight[self._next_round_id] = now + READ_INDEX_RETRY_MS
-        self._replica.send(ReadIndex(self._next_round_id))
-        self._next_round_id += 1
-        self._unsent_round_read_count = 0
+        self._retry_time_by_read_index_id[self._next_read_index_id] = now + READ_INDEX_RETRY_MS
+        self._replica.send(ReadIndex(self._next_read_index_id))
+        self._next_read_index_id += 1
+        self._next_read_index_waiter_count = 0
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
@@ -220,44 +224,49 @@ class ReadService(Service):
     def tick(self, now: int) -> None:
         """Fail overdue reads, serve ready reads, and send the next round if any reads have joined it."""
         for barrier, request in self._pending_reads.pop_overdue(now):
-            self._fail_overdue(barrier, request, now)
-        lost_rounds = {round_id for round_id, retry_at in self._rounds_in_flight.items() if now >= retry_at}
-        if lost_rounds:
-            self._retry_rounds(lost_rounds)
+            self._fail_timed_out_read(barrier, request, now)
+        timed_out_read_index_ids = {
+            round_id for round_id, retry_at in self._retry_time_by_read_index_id.items() if now >= retry_at
+        }
+        if timed_out_read_index_ids:
+            self._retry_read_index_requests(timed_out_read_index_ids)
         self._serve_ready_reads(now)
-        if self._unsent_round_read_count:
+        if self._next_read_index_waiter_count:
             self._send_read_index(now)
-        self.listen_for_entries(len(self._pending_reads) > 0)
-        self.wake(min([self._pending_reads.deadline, *self._rounds_in_flight.values()]))
+        self.subscribe_to_applied_entries(len(self._pending_reads) > 0)
+        self.wake(min([self._pending_reads.deadline, *self._retry_time_by_read_index_id.values()]))
 
     def _serve_ready_reads(self, now: int) -> None:
         machine = self._replica.machine
-        ready_rounds = {
-            round_id for round_id, (index, _) in self._confirmed_rounds.items() if index <= machine.applied_index
+        applied_read_index_ids = {
+            round_id for round_id, (index, _) in self._confirmed_read_indexes.items() if index <= machine.applied_index
         }
-        ready_rounds.add(0)
+        applied_read_index_ids.add(0)
         revision, slow_log = machine.revision, self._replica.slow_log
         for (_, round_id), request in self._pending_reads.pop_matching(
-            lambda barrier: barrier[_BARRIER_REVISION] <= revision and barrier[_BARRIER_ROUND_ID] in ready_rounds
+            lambda barrier: (
+                barrier[_BARRIER_REVISION_FIELD] <= revision
+                and barrier[_BARRIER_READ_INDEX_ID_FIELD] in applied_read_index_ids
+            )
         ):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 stages = (
-                    ((STAGE_READ_INDEX, self._confirmed_rounds[round_id][1]), (STAGE_APPLY, now))
+                    ((STAGE_READ_INDEX, self._confirmed_read_indexes[round_id][1]), (STAGE_APPLY, now))
                     if round_id
-                    else ((STAGE_REVISION, now),)
+                    else ((STAGE_WAITING_FOR_REVISION, now),)
                 )
                 slow_log.record(request.fields[OP], request.arrived_at, now, stages)
             self._read_queue.resume(request, self._serve_read, now)
-        for round_id in ready_rounds - {0}:
-            del self._confirmed_rounds[round_id]
+        for round_id in applied_read_index_ids - {0}:
+            del self._confirmed_read_indexes[round_id]
 
-    def _fail_overdue(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
+    def _fail_timed_out_read(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
         revision, round_id = barrier
         error: DanubeRaftError
         if revision:
-            stage = STAGE_REVISION
+            stage = STAGE_WAITING_FOR_REVISION
             error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
-        elif round_id in self._confirmed_rounds:
+        elif round_id in self._confirmed_read_indexes:
             stage = STAGE_APPLY
             error = Timeout("timed out waiting for this node to apply the committed entries; try another node")
         else:
@@ -265,7 +274,7 @@ class ReadService(Service):
             error = NoLeader(
                 "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
-            self._unsent_round_read_count -= round_id == self._next_round_id
+            self._next_read_index_waiter_count -= round_id == self._next_read_index_id
         self._replica.slow_log.observe_single_stage(request.fields, request.deadline, now, stage)
         self._replica.reject(request, error)
 
@@ -279,7 +288,7 @@ class ReadService(Service):
             self._replica.respond(request, fields)
             return
         try:
-            fields, visited_keys, response_bytes, continue_token = pages.execute_read(
+            fields, visited_key_count, response_bytes, continue_token = pages.execute_read(
                 self._replica.machine.history, request.fields, self._page_limits
             )
         except DanubeRaftError:
@@ -287,12 +296,12 @@ class ReadService(Service):
                 # Its last step may have failed after the others did all the permitted work.
                 self._read_queue.spend_budget(MAX_READ_RECORDS, 0)
             raise
-        self._read_queue.spend_budget(visited_keys, response_bytes)
+        self._read_queue.spend_budget(visited_key_count, response_bytes)
         if continue_token is None:
             self._replica.respond(request, fields)
         else:
-            continued_request = request._replace(fields=pages.with_continue_token(request.fields, continue_token))
-            self._read_queue.add(continued_request, self._serve_read)
+            continuation_request = request._replace(fields=pages.with_continue_token(request.fields, continue_token))
+            self._read_queue.add(continuation_request, self._serve_read)
 
     def report(self) -> KvStatus:
         return {"reads_pending": len(self._pending_reads) + self._read_queue.waiting_commands}

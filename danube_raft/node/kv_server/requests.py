@@ -18,7 +18,16 @@ from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
 from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
-from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request, parse_operation
+from danube_raft.wire.client import (
+    OP,
+    REPLY_RESULT,
+    STATUS_OK,
+    TIMEOUT_MS,
+    VERSION,
+    Request,
+    is_request,
+    parse_operation,
+)
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -117,7 +126,7 @@ class BodySplitter:
 BODY_FLUSH_THRESHOLD_BYTES = 1 << 20
 """A body is closed when it reaches this size, so it exceeds the size by at most its last response."""
 
-_FRAME_REPLY_HEADER = bytes([0x90 | (R_RESULT + 4)])
+_FRAME_REPLY_HEADER = bytes([0x90 | (REPLY_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""
 
 
@@ -148,7 +157,7 @@ class Replies:
         """Error responses by error name."""
         self.usage: Usage | None = None
         """Set while usage statistics are being collected."""
-        self._unsent_by_envelope: dict[Envelope, list[bytes]] = {}
+        self._unsent_replies_by_envelope: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
     def add(
@@ -176,9 +185,9 @@ class Replies:
                 usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error)
             else:
                 usage.count_response(request.origin, request.arrived_at, len(reply), sample_weight, is_error)
-        unsent_replies = self._unsent_by_envelope.get(envelope)
+        unsent_replies = self._unsent_replies_by_envelope.get(envelope)
         if unsent_replies is None:
-            self._unsent_by_envelope[envelope] = [reply]
+            self._unsent_replies_by_envelope[envelope] = [reply]
         else:
             unsent_replies.append(reply)
 
@@ -190,7 +199,7 @@ class Replies:
         usage = self.usage
         if usage is not None and ((sample_weight := next(usage.response_weights)) or len(reply) >= LARGE_MESSAGE_BYTES):
             usage.count_frame(envelope, request_id, len(reply), sample_weight, False)
-        self._unsent_by_envelope.setdefault(envelope, []).append(reply)
+        self._unsent_replies_by_envelope.setdefault(envelope, []).append(reply)
 
     def add_error(
         self,
@@ -204,7 +213,7 @@ class Replies:
 
     def flush(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all responses to `outbox` as messages to clients."""
-        for envelope, replies in self._unsent_by_envelope.items():
+        for envelope, replies in self._unsent_replies_by_envelope.items():
             self.count += len(replies)
             body_parts: list[bytes] = []
             size = 0
@@ -218,14 +227,14 @@ class Replies:
             if body_parts:
                 self.sent_bytes += size
                 outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
-        self._unsent_by_envelope.clear()
+        self._unsent_replies_by_envelope.clear()
 
 
-STAGE_LEADER = "waiting for a leader to accept the proposal"
+STAGE_WAITING_FOR_LEADER = "waiting for a leader to accept the proposal"
 STAGE_COMMIT = "proposed, not committed"
 STAGE_APPLY = "committed, not applied"
 STAGE_READ_INDEX = "waiting for ReadIndex"
-STAGE_REVISION = "waiting for the last revision seen by the client"
+STAGE_WAITING_FOR_REVISION = "waiting for the last revision seen by the client"
 
 log = logging.getLogger("danube_raft.slow_requests")
 
@@ -250,8 +259,8 @@ class SlowRequestLog:
         """Record the completion of a request that waited in a single stage."""
         self.observe(request, deadline, now, ((stage, now),))
 
-    def observe(self, request: Request, deadline: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
-        """Record the completion of a request. `stages` lists its (stage, end time) pairs in order."""
+    def observe(self, request: Request, deadline: int, now: int, stage_end_times: tuple[tuple[str, int], ...]) -> None:
+        """Record the completion of a request. `stage_end_times` lists its (stage, end time) pairs in order."""
         config = self._config
         timeout_ms = request[TIMEOUT_MS]
         effective_timeout_ms = (
@@ -259,18 +268,23 @@ class SlowRequestLog:
         )
         arrived_at = deadline - effective_timeout_ms
         if self.is_slow(now - arrived_at):
-            self.record(str(request[OP]), arrived_at, now, stages)
+            self.record(str(request[OP]), arrived_at, now, stage_end_times)
 
     def record(self, op: str, arrived_at: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
         """Count and log a slow request that arrived at `arrived_at`."""
         self.total += 1
         if not self.log_rate_limiter.should_log(now):
             return
-        stage_ms: dict[str, int] = {}
+        duration_ms_by_stage: dict[str, int] = {}
         stage_start = arrived_at
         for stage, stage_end in stages:
-            stage_ms[stage] = max(stage_end - stage_start, 0)
+            duration_ms_by_stage[stage] = max(stage_end - stage_start, 0)
             stage_start = max(stage_end, stage_start)
-        longest_stage = max(stage_ms, key=lambda stage: stage_ms[stage])
-        fields = {"op": op, "took_ms": now - arrived_at, "stage_ms": stage_ms[longest_stage], "stage": longest_stage}
+        longest_stage = max(duration_ms_by_stage, key=lambda stage: duration_ms_by_stage[stage])
+        fields = {
+            "op": op,
+            "took_ms": now - arrived_at,
+            "stage_ms": duration_ms_by_stage[longest_stage],
+            "stage": longest_stage,
+        }
         log.warning("slow request: %s took %d ms, %d ms of it %s", *fields.values(), extra={"fields": fields})

@@ -5,8 +5,8 @@ handles, and overrides the hooks that it needs. `handler.py` calls these hooks t
 
 **An idle service costs nothing.** Its `tick` runs only after it has called `wake`, which it does when a request, a
 message or an applied entry creates work, and at the end of each `tick` for its next timer. `entry_applied` is called
-only for services that have called `listen_for_entries`. An event-loop iteration therefore touches one timer table and
-the services that have work.
+only for services that have called `subscribe_to_applied_entries`. An event-loop iteration therefore touches one timer
+table and the services that have work.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ class ProposalPacer:
     The pause lets slower nodes finish too, because their clients are blocked until they have applied the command.
     """
 
-    PAUSE_FACTOR = 2
+    PAUSE_TO_LATENCY_RATIO = 2
     PAUSE_MAX_MS = 400
 
     def __init__(self) -> None:
         self.ready_at = 0
         """Earliest time at which the next command may be proposed."""
         self._proposed_at = 0
-        self._is_applied = False
+        self._is_last_proposal_applied = False
 
     def record_proposal(self, now: int) -> None:
         """Record a proposal. It is considered lost if it is not applied within `MAX_REQUEST_DURATION_MS`."""
@@ -53,13 +53,13 @@ class ProposalPacer:
 
     def record_applied(self) -> None:
         """Record that the command was applied."""
-        self._is_applied = True
+        self._is_last_proposal_applied = True
 
     def update(self, now: int) -> None:
         """Call this in each iteration before reading `ready_at`."""
-        if self._is_applied:
-            self._is_applied = False
-            self.ready_at = now + min(self.PAUSE_FACTOR * (now - self._proposed_at), self.PAUSE_MAX_MS)
+        if self._is_last_proposal_applied:
+            self._is_last_proposal_applied = False
+            self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * (now - self._proposed_at), self.PAUSE_MAX_MS)
 
 
 RequestHandler = Callable[[ClientRequest, int], None]
@@ -87,7 +87,7 @@ class Service:
         if wake_at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
             timers[self] = wake_at
 
-    def listen_for_entries(self, enabled: bool = True) -> None:
+    def subscribe_to_applied_entries(self, enabled: bool = True) -> None:
         """Enable or disable calls to `entry_applied` for subsequent entries."""
         if enabled:
             self._replica.listeners[self] = None
@@ -168,8 +168,8 @@ class Replica:
         self.replies.add_error(request.envelope, request.fields[REQUEST_ID], self.machine.revision, error, request)
 
 
-OWNER_SHARE_DIVISOR = 4
-"""A single owner may use at most 1/OWNER_SHARE_DIVISOR of a quota."""
+PER_CLIENT_QUOTA_DIVISOR = 4
+"""A single owner may use at most 1/PER_CLIENT_QUOTA_DIVISOR of a quota."""
 
 
 class RequestQueue(Protocol):
@@ -200,40 +200,40 @@ class Quota:
         self._overloaded_message = overloaded_message
         self._max_commands = config.waiting_max_commands
         self._max_bytes = config.waiting_max_bytes
-        self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
+        self.max_commands_per_owner = self._max_commands // PER_CLIENT_QUOTA_DIVISOR
         """One owner's share in requests. `bytes` is its share in bytes."""
-        self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
+        self.max_bytes_per_owner = self._max_bytes // PER_CLIENT_QUOTA_DIVISOR
         self._usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
         """Request count and bytes per owner, or None while they are not tracked."""
 
     def check(self, request: ClientRequest, reserve: bool = True) -> None:
         """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
-        count, size = 0, request.size
+        pending_count, total_bytes = 0, request.size
         for queue in self.queues:
-            count += queue.waiting_commands
-            size += queue.waiting_bytes
+            pending_count += queue.waiting_commands
+            total_bytes += queue.waiting_bytes
         if self._usage_by_owner is None:
-            if self._fits_owner_limit(count, size):
+            if self._fits_owner_limit(pending_count, total_bytes):
                 return
             self._usage_by_owner = {}
             for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
-                self._charge_owner(self._usage_by_owner, pending_request)
+                self._add_to_owner_usage(self._usage_by_owner, pending_request)
         owner_request_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the quota together, so an owner's first request is still admitted if it is small.
-        is_full = count >= self._max_commands or size > self._max_bytes
+        is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
         if is_full and (owner_request_count or request.size > MAX_QUOTA_EXEMPT_REQUEST_BYTES):
-            raise Overloaded(self._overloaded_message.format(count))
+            raise Overloaded(self._overloaded_message.format(pending_count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
         if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
             raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
         if reserve:
-            self._charge_owner(self._usage_by_owner, request)
+            self._add_to_owner_usage(self._usage_by_owner, request)
 
     def _fits_owner_limit(self, count: int, size: int) -> bool:
         return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
 
     @staticmethod
-    def _charge_owner(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
+    def _add_to_owner_usage(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
         count, size = usage_by_owner.get(request.owner, (0, 0))
         usage_by_owner[request.owner] = (count + 1, size + request.size)
 
@@ -244,7 +244,7 @@ class Quota:
 
 K = TypeVar("K")
 
-HEAP_SLACK_ENTRIES = 64
+DEADLINE_HEAP_REBUILD_MARGIN = 64
 """The deadline heap is rebuilt when it has more entries than twice the pending requests plus this number."""
 
 
@@ -259,7 +259,7 @@ class PendingRequests(Generic[K]):
         """Requests by ticket, in arrival order."""
         self._deadline_heap: list[tuple[int, int]] = []
         """A heap of (deadline, ticket). Entries of removed requests are discarded lazily."""
-        self._last_ticket = 0
+        self._last_waiter_id = 0
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -272,18 +272,18 @@ class PendingRequests(Generic[K]):
         self._quota.check(request)
         self.waiting_commands += 1
         self.waiting_bytes += request.size
-        self._last_ticket += 1
-        self._requests[self._last_ticket] = (key, request)
-        if len(self._deadline_heap) > 2 * len(self._requests) + HEAP_SLACK_ENTRIES:
-            self._deadline_heap = [(pending.deadline, ticket) for ticket, (_, pending) in self._requests.items()]
+        self._last_waiter_id += 1
+        self._requests[self._last_waiter_id] = (key, request)
+        if len(self._deadline_heap) > 2 * len(self._requests) + DEADLINE_HEAP_REBUILD_MARGIN:
+            self._deadline_heap = [(pending.deadline, waiter_id) for waiter_id, (_, pending) in self._requests.items()]
             heapq.heapify(self._deadline_heap)
         else:
-            heapq.heappush(self._deadline_heap, (request.deadline, self._last_ticket))
+            heapq.heappush(self._deadline_heap, (request.deadline, self._last_waiter_id))
 
     def pop_matching(self, predicate: Callable[[K], bool]) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose key is ready."""
-        tickets = [ticket for ticket, (key, _) in self._requests.items() if predicate(key)]
-        return [self._pop(ticket) for ticket in tickets]
+        waiter_ids = [waiter_id for waiter_id, (key, _) in self._requests.items() if predicate(key)]
+        return [self._pop(waiter_id) for waiter_id in waiter_ids]
 
     def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
         key, request = self._requests.pop(ticket)
@@ -294,12 +294,12 @@ class PendingRequests(Generic[K]):
 
     def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:
         """Remove and return the requests whose deadline has passed."""
-        overdue = []
+        overdue_requests = []
         while self._deadline_heap and self._deadline_heap[0][0] <= now:
             _, ticket = heapq.heappop(self._deadline_heap)
             if ticket in self._requests:
-                overdue.append(self._pop(ticket))
-        return overdue
+                overdue_requests.append(self._pop(ticket))
+        return overdue_requests
 
     def keys(self) -> list[K]:
         """Return the distinct keys of the pending requests."""

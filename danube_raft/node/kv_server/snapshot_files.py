@@ -57,14 +57,14 @@ class SnapshotFiles:
         self.report_progress = partial(progress, "")
         """Called repeatedly while many entries are being applied."""
         self.on_state_loaded = on_state_loaded
-        self._load_candidates: list[SnapshotMeta] = []
+        self._candidate_snapshots: list[SnapshotMeta] = []
         self._retained_snapshots: tuple[SnapshotMeta, ...] = ()
         """The retained snapshots, newest first."""
         self._newer_format_file_name = ""
         """Name of the newest snapshot that only a later release can read."""
         self._unreadable_file_name = ""
         """Name of the newest snapshot that could not be read because of an I/O error."""
-        self._diverged_index = 0
+        self._divergence_log_index = 0
 
     @property
     def newest(self) -> SnapshotMeta | None:
@@ -80,19 +80,19 @@ class SnapshotFiles:
         """Find the snapshots in the directory. Raises DiskFailed."""
         for name in self.store.open():
             log.info("removed incomplete snapshot %s", name)
-        self._diverged_index = self.store.diverged_index()
-        if self._diverged_index:
+        self._divergence_log_index = self.store.diverged_index()
+        if self._divergence_log_index:
             return
         listing = self.store.list_snapshots()
         for name, error in listing.skipped:
-            self._record_skipped(name, error)
-        self._load_candidates = list(listing.candidates)
+            self._record_skipped_snapshot(name, error)
+        self._candidate_snapshots = list(listing.candidates)
 
     def describe_candidates(self) -> SnapshotsFound:
         """The snapshots from which consensus may choose."""
-        index_term_pairs = tuple((meta.index, meta.term) for meta in self._load_candidates)
+        index_term_pairs = tuple((meta.index, meta.term) for meta in self._candidate_snapshots)
         return SnapshotsFound(
-            index_term_pairs, self._newer_format_file_name, self._unreadable_file_name, self._diverged_index
+            index_term_pairs, self._newer_format_file_name, self._unreadable_file_name, self._divergence_log_index
         )
 
     def load(self, index: int, term: int) -> Machine | None:
@@ -101,17 +101,17 @@ class SnapshotFiles:
         Returns None if the snapshot is unusable, in which case consensus must choose again.
         """
         if index == 0:
-            self._log_rejected(self._load_candidates)
+            self._log_rejected_snapshots(self._candidate_snapshots)
             return Machine()
-        position = self.describe_candidates().points.index((index, term))
-        meta = self._load_candidates[position]
+        candidate_position = self.describe_candidates().points.index((index, term))
+        meta = self._candidate_snapshots[candidate_position]
         try:
             machine = self._read(meta)
         except (Corrupt, NewerFormat, DiskFailed) as error:
-            del self._load_candidates[position]
-            self._record_skipped(meta.name, error)
+            del self._candidate_snapshots[candidate_position]
+            self._record_skipped_snapshot(meta.name, error)
             return None
-        self._log_rejected(self._load_candidates[:position])
+        self._log_rejected_snapshots(self._candidate_snapshots[:candidate_position])
         self._retained_snapshots = (meta,)
         return machine
 
@@ -122,19 +122,19 @@ class SnapshotFiles:
         DiskFailed.
         """
         try:
-            meta = self._find_installed(index, term)
+            meta = self._find_installed_snapshot(index, term)
             machine = self._read(meta)
         except Corrupt as error:
             raise StateLost(
                 f"the snapshot from the leader is corrupt; restarting to request another: {error.message}"
             ) from None
-        if self._diverged_index:
+        if self._divergence_log_index:
             self.store.replace_diverged(meta)
-            self._diverged_index = 0
+            self._divergence_log_index = 0
         self._retain_only((meta,))
         return machine
 
-    def _find_installed(self, index: int, term: int) -> SnapshotMeta:
+    def _find_installed_snapshot(self, index: int, term: int) -> SnapshotMeta:
         # A disk failure here restarts the node, so an I/O error must not be treated as a missing snapshot.
         meta = self.store.find(index, term)
         if meta is None:
@@ -171,13 +171,13 @@ class SnapshotFiles:
             self.store.delete_before(self._retained_snapshots[0])
 
     def _read(self, meta: SnapshotMeta) -> Machine:
-        machine = restore(self._read_with_progress(meta), self._report_build_progress)
-        self._report_build_progress(100)
+        machine = restore(self._read_with_progress(meta), self._report_restore_progress)
+        self._report_restore_progress(100)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(f"the index or term of the state in snapshot {meta.name} does not match its file name")
         return machine
 
-    def _report_build_progress(self, percent: int) -> None:
+    def _report_restore_progress(self, percent: int) -> None:
         self._report_load_status(f"building the state from the snapshot: {percent} %")
 
     def _read_with_progress(self, meta: SnapshotMeta) -> Iterator[bytes]:
@@ -188,11 +188,11 @@ class SnapshotFiles:
             yield frame
 
     @staticmethod
-    def _log_rejected(snapshots: list[SnapshotMeta]) -> None:
+    def _log_rejected_snapshots(snapshots: list[SnapshotMeta]) -> None:
         for meta in snapshots:
             log.warning("ignoring snapshot %s because it does not match the log", meta.name)
 
-    def _record_skipped(self, name: str, error: Fatal) -> None:
+    def _record_skipped_snapshot(self, name: str, error: Fatal) -> None:
         if isinstance(error, NewerFormat):
             self._newer_format_file_name = max(self._newer_format_file_name, name)
         elif isinstance(error, DiskFailed):

@@ -69,7 +69,7 @@ VERIFY_PROCESS_NAME = b"dr-check"
 BACKOFF_FACTOR = 2
 BACKOFF_MIN_MS = 2_000
 ESTIMATED_BASE_DURATION_MS = 500
-ESTIMATE_BYTES_PER_MS = 32 << 10
+ESTIMATED_WRITE_BYTES_PER_MS = 32 << 10
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -85,7 +85,7 @@ def backoff_ms(duration_ms: int, max_ms: int) -> int:
 
 def estimate_duration_ms(state_bytes: int) -> int:
     """Estimate the duration of a snapshot before one has been measured. All members compute the same estimate."""
-    return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATE_BYTES_PER_MS
+    return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATED_WRITE_BYTES_PER_MS
 
 
 def write_snapshot(files: SnapshotFiles, machine: Machine, encode: SnapshotEncoder) -> JobSteps:
@@ -144,7 +144,7 @@ class SnapshotService(Service):
         is_caught_up: Callable[[], bool],
     ) -> None:
         self.operations = {
-            **route(SnapshotTakeOp, self._serve_snapshot_take),
+            **route(SnapshotTakeOp, self._serve_take_snapshot_request),
             "snapshot_chunk": lambda request, now: read_queue.serve(request, self._serve_snapshot_chunk, now),
         }
         self.messages = {
@@ -162,7 +162,7 @@ class SnapshotService(Service):
         self._job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
         self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
-        self.wake_at_applied_bytes = NEVER
+        self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._applied_bytes_at_last_snapshot = 0
         """Value of `Replica.applied_bytes` from which log growth counts towards the next snapshot."""
@@ -172,8 +172,8 @@ class SnapshotService(Service):
         self._failure_backoff_until = 0
         """End of the backoff after a failure."""
         self._snapshot_due_at = NEVER
-        self._durations = Histogram()
-        self._taken_count = self._failed_count = 0
+        self._duration_histogram = Histogram()
+        self._taken_snapshot_count = self._failed_snapshot_count = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
         """Send consensus the snapshots from which it may choose."""
@@ -207,7 +207,7 @@ class SnapshotService(Service):
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
         meta = self.files.newest
         if meta is not None:
-            self._replica.send(_build_snapshot_done(meta, machine.cluster_ms, machine.configuration))
+            self._replica.send(_build_snapshot_done_message(meta, machine.cluster_ms, machine.configuration))
         machine = self._replica.machine
         self._replica.send(Applied(machine.applied_index, machine.feature_level))
         self._shrink_detector.reset()
@@ -266,7 +266,7 @@ class SnapshotService(Service):
 
     def tick(self, now: int) -> None:
         """Poll the background job, or start a snapshot if one is due."""
-        self.wake_at_applied_bytes = NEVER
+        self.wakeup_applied_bytes_threshold = NEVER
         self._job_runner.tick(now)
         if not self.is_busy:
             self._start_if_due(now)
@@ -277,7 +277,7 @@ class SnapshotService(Service):
             if self._is_snapshot_needed:
                 self.wake(self._backoff_ends_at)
             else:
-                self.wake_at_applied_bytes = self._applied_bytes_threshold
+                self.wakeup_applied_bytes_threshold = self._applied_bytes_threshold
 
     def _start_if_due(self, now: int) -> None:
         machine = self._replica.machine
@@ -292,11 +292,11 @@ class SnapshotService(Service):
         index, term = machine.applied_index, machine.applied_term
         if self.files.read_only or index < self.files.min_next_snapshot_index:
             return
-        self._snapshot_in_progress = _build_snapshot_done(
+        self._snapshot_in_progress = _build_snapshot_done_message(
             SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
         )
         self._job_runner.start(
-            SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self.files, machine), self._on_write_done, now
+            SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self.files, machine), self._on_snapshot_write_done, now
         )
         self._replica.send(GetChain(index))
 
@@ -310,8 +310,8 @@ class SnapshotService(Service):
     @property
     def _applied_bytes_threshold(self) -> int:
         newest = self.files.newest
-        size = 0 if newest is None else newest.size
-        return self._applied_bytes_at_last_snapshot + max(self._replica.config.snapshot_log_bytes, size)
+        last_snapshot_bytes = 0 if newest is None else newest.size
+        return self._applied_bytes_at_last_snapshot + max(self._replica.config.snapshot_log_bytes, last_snapshot_bytes)
 
     @property
     def _is_snapshot_needed(self) -> bool:
@@ -329,7 +329,7 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- results
 
-    def _on_write_done(self, outcome: Outcome, now: int) -> None:
+    def _on_snapshot_write_done(self, outcome: Outcome, now: int) -> None:
         snapshot = self._snapshot_in_progress
         if isinstance(outcome, JobFailure):
             try:
@@ -338,17 +338,17 @@ class SnapshotService(Service):
                 # The next start removes it.
                 log.warning("failed to delete an incomplete snapshot: %s", error.message)
             if outcome is not ABANDONED:
-                self._failed_count += 1
+                self._failed_snapshot_count += 1
                 self._snapshot_due_at = self._failure_backoff_until = now + self._replica.config.snapshot_backoff_max_ms
                 log.warning("failed to take a snapshot at index %d: %s", snapshot.index, outcome.reason)
         else:
             duration_ms = now - self._job_runner.started_at
-            self._taken_count += 1
-            self._durations.observe(duration_ms * 1_000_000)
+            self._taken_snapshot_count += 1
+            self._duration_histogram.observe(duration_ms * 1_000_000)
             self._set_backoff(duration_ms)
             meta = decode_snapshot_meta(outcome)
             self.files.add(meta)
-            self._replica.send(_build_snapshot_done(meta, snapshot.stamp_ms, snapshot.configuration))
+            self._replica.send(_build_snapshot_done_message(meta, snapshot.stamp_ms, snapshot.configuration))
 
     def _on_verification_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
         if outcome == b"":
@@ -377,14 +377,14 @@ class SnapshotService(Service):
             "snapshot_index": 0 if newest is None else newest.index,
             "snapshot_bytes": 0 if newest is None else newest.size,
             "snapshot_pid": self._job_runner.pid,
-            "snapshots_taken": self._taken_count,
-            "snapshots_failed": self._failed_count,
-            "snapshot_seconds": self._durations.report(),
+            "snapshots_taken": self._taken_snapshot_count,
+            "snapshots_failed": self._failed_snapshot_count,
+            "snapshot_seconds": self._duration_histogram.report(),
         }
 
     # ---------------------------------------------------------------- operators
 
-    def _serve_snapshot_take(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
+    def _serve_take_snapshot_request(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
         The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
@@ -427,5 +427,5 @@ class SnapshotService(Service):
         self._replica.respond(request, SnapshotChunkResult(chunk))
 
 
-def _build_snapshot_done(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:
+def _build_snapshot_done_message(meta: SnapshotMeta, stamp_ms: int, configuration: bytes) -> SnapshotDone:
     return SnapshotDone(meta.index, meta.term, meta.chain, meta.size, meta.sha256, stamp_ms, configuration)

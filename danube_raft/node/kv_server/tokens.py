@@ -17,7 +17,7 @@ import hashlib
 import hmac
 
 from danube_raft.kv.accounts import Account
-from danube_raft.kv.users import LOGIN_KEY_PREFIX, Users, login_key
+from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, Users, password_credential_id
 from danube_raft.wire.credentials import NodeKeys, derive_secret
 
 SIGNING_KEY_LABEL = "danube-raft tokens"
@@ -41,7 +41,7 @@ class Tokens:
         return self._sign_token(name, account, self._signing_keys[0])
 
     def _sign_token(self, name: str, account: Account, signing_key: bytes) -> bytes:
-        login_id = login_key(name, account).removeprefix(LOGIN_KEY_PREFIX)
+        login_id = password_credential_id(name, account).removeprefix(LOGIN_CREDENTIAL_PREFIX)
         payload = b"%d %b" % (self._cluster_id, account.secret)
         return f"{login_id}.{hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()}".encode()
 
@@ -50,16 +50,16 @@ class Tokens:
         token_login_key = self._login_key_by_token.get(token)
         if token_login_key is not None:
             return token_login_key
-        token_login_key = LOGIN_KEY_PREFIX + token.partition(b".")[0].decode(errors="replace")
+        token_login_key = LOGIN_CREDENTIAL_PREFIX + token.partition(b".")[0].decode(errors="replace")
         key_owner = users.by_key.get(token_login_key)
         if key_owner is None:
-            return LOGIN_KEY_PREFIX
+            return LOGIN_CREDENTIAL_PREFIX
         account = users.accounts.by_name[key_owner.user]
         if not any(
             hmac.compare_digest(token, self._sign_token(key_owner.user, account, signing_key))
             for signing_key in self._signing_keys
         ):
-            return LOGIN_KEY_PREFIX
+            return LOGIN_CREDENTIAL_PREFIX
         if len(self._login_key_by_token) >= MAX_CACHED_TOKENS:
             self._login_key_by_token.clear()
         self._login_key_by_token[token] = token_login_key

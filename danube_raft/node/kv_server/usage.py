@@ -330,18 +330,18 @@ def _to_usage_counts(row: Row) -> UsageCounts:
     }
 
 
-def _add_row(row: Row, addend: Row) -> None:
-    for column, count in enumerate(addend):
+def _add_row(row: Row, row_to_add: Row) -> None:
+    for column, count in enumerate(row_to_add):
         row[column] += count
 
 
-def _top_rows(rows: dict[Any, Row], overflow_name: Any) -> dict[Any, Row]:
-    """Return the top rows, and the sum of the remaining rows under the name `overflow_name`."""
+def _top_rows(rows: dict[Any, Row], others_row_label: Any) -> dict[Any, Row]:
+    """Return the top rows, and the sum of the remaining rows under the name `others_row_label`."""
     top_names = set()
     for columns in ((REQUESTS_COLUMN,), (RECEIVED_BYTES_COLUMN, SENT_BYTES_COLUMN), (WATCHES_COLUMN,)):
         column_totals = {name: sum([row[column] for column in columns]) for name, row in rows.items()}
         top_names.update(heapq.nlargest(REPORTED_ROWS, column_totals, key=column_totals.__getitem__))
     top_rows: dict[Any, Row] = {}
     for name, row in rows.items():
-        _add_row(top_rows.setdefault(name if name in top_names else overflow_name, [0] * COLUMN_COUNT), row)
+        _add_row(top_rows.setdefault(name if name in top_names else others_row_label, [0] * COLUMN_COUNT), row)
     return top_rows

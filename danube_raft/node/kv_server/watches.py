@@ -90,10 +90,10 @@ def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOption
 class _OpenWatch:
     request: ClientRequest
     last_keep_alive_at: int
-    progress_mark_revision: int
+    last_progress_revision: int
     is_from_etcd_port: bool
     """Whether the etcd port opened the watch on behalf of one of its clients."""
-    is_progress_mark_withheld: bool = False
+    is_progress_notify_deferred: bool = False
     """Whether a progress mark is being withheld until there is a leader."""
 
 
@@ -105,11 +105,11 @@ class WatchService(Service):
             **route(WatchOp, self._open_watch),
             **route(WatchKeyOp, self._open_watch),
             **route(WatchRangeOp, self._open_watch),
-            **route(WatchPollOp, self._watch_poll),
-            **route(WatchCreditOp, self._add_credit),
+            **route(WatchPollOp, self._serve_watch_poll),
+            **route(WatchCreditOp, self._add_flow_control_credit),
             **route(WatchCancelOp, self._cancel),
-            **route(WatchProgressOp, self._request_progress),
-            "watch_positions": self._request_positions,
+            **route(WatchProgressOp, self._serve_progress_request),
+            "watch_positions": self._queue_watch_positions_request,
         }
         self._replica = replica
         self._read_queue = read_queue
@@ -126,11 +126,11 @@ class WatchService(Service):
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
         self._watches_notified_of_overflow: list[WatchKey] = []
         self._notify_overflow_at = NEVER
-        self._polls: KeyWaiters[int] = KeyWaiters(
+        self._pending_long_polls: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} watch polls are already pending; retry shortly")
         )
         """Pending polls, each with the revision after which it waits for an event."""
-        self._opened_count = 0
+        self._opened_watch_count = 0
         self._delivered_revision = 0
         self._last_seen_users_change_count = 0
         """Value of `Users.change_count` when the permissions of all watches were last checked."""
@@ -148,8 +148,8 @@ class WatchService(Service):
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Send the withheld progress marks if there is a leader."""
         for key, watch in self._open_watches.items():
-            if watch.is_progress_mark_withheld:
-                self._send_progress_mark(key, watch)
+            if watch.is_progress_notify_deferred:
+                self._send_progress_notification(key, watch)
 
     @property
     def _revision(self) -> int:
@@ -158,7 +158,7 @@ class WatchService(Service):
     @property
     def count(self) -> int:
         """Number of open watches and pending polls."""
-        return len(self._open_watches) + len(self._polls)
+        return len(self._open_watches) + len(self._pending_long_polls)
 
     def find_origin(self, envelope: Envelope, request_id: int) -> RequestOrigin | None:
         """Return the request that opened a watch, or None if there is no such watch."""
@@ -167,7 +167,7 @@ class WatchService(Service):
 
     def requests(self) -> list[ClientRequest]:
         """Return the requests of all open watches and pending polls."""
-        return [watch.request for watch in self._open_watches.values()] + self._polls.waiters()
+        return [watch.request for watch in self._open_watches.values()] + self._pending_long_polls.waiters()
 
     # ---------------------------------------------------------------- requests
 
@@ -179,26 +179,26 @@ class WatchService(Service):
         connection_watches = self._watch_keys_by_connection.get(connection, set())
         if len(connection_watches) >= self._config.watches_per_connection_max:
             raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
-        credit = min(op.credit_bytes, self._config.watch_credit_max_bytes)
+        initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
         is_from_etcd_port = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
-        first_revision = self._watches.add(key, prefixes, from_revision, credit, event_options)
+        first_revision = self._watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
         watch = self._open_watches[key] = _OpenWatch(
             request, now, min(first_revision - 1, self._revision), is_from_etcd_port
         )
         if is_from_etcd_port and first_revision <= self._revision:
             self._replaying_watches[key] = self._revision
         self._watch_keys_by_connection.setdefault(connection, connection_watches).add(key)
-        self._opened_count += 1
+        self._opened_watch_count += 1
         self._has_unsent_events = True
-        self.listen_for_entries()
+        self.subscribe_to_applied_entries()
         self._next_progress_check_at = min(self._next_progress_check_at, now + self._config.watch_progress_ms)
         self.wake()
-        self._send_progress_mark(key, watch)
+        self._send_progress_notification(key, watch)
 
-    def _add_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
+    def _add_flow_control_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
@@ -211,24 +211,26 @@ class WatchService(Service):
         self._drop_watch((request.envelope, op.watch))
         self._replica.respond(request, EmptyResult())
 
-    def _request_progress(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
+    def _serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is None:
             raise InvalidArgument(f"there is no watch {op.watch} on this connection")
         watch.last_keep_alive_at = now
-        self._send_progress_mark(key, watch)
+        self._send_progress_notification(key, watch)
 
-    def _request_positions(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _queue_watch_positions_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._watch_position_requests.append(request)
         self.wake()
 
-    def _respond_with_positions(self) -> None:
+    def _respond_with_watch_revisions(self) -> None:
         requests, self._watch_position_requests = self._watch_position_requests, []
         for request in requests:
             watch_ids = request.parse(WatchPositionsOp).watches
-            positions = [self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids]
-            self._replica.respond(request, WatchPositionsResult(positions))
+            progress_revisions = [
+                self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids
+            ]
+            self._replica.respond(request, WatchPositionsResult(progress_revisions))
 
     def _drop_watch(self, key: WatchKey) -> None:
         if self._open_watches.pop(key, None) is not None:
@@ -261,7 +263,7 @@ class WatchService(Service):
             self._notify_overflow_at = min(self._notify_overflow_at, now + OVERFLOW_ERROR_RETRY_MS)
             self.wake(self._notify_overflow_at)
 
-    def _notify_overflowed(self, now: int) -> None:
+    def _send_overflow_errors(self, now: int) -> None:
         """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
         self._watches_notified_of_overflow = []
         if now >= self._notify_overflow_at:
@@ -278,51 +280,55 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- long polls
 
-    def _watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+    def _serve_watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
-        self._read_queue.serve(request, partial(self._try_poll, op.after_revision), now)
+        self._read_queue.serve(request, partial(self._complete_or_park_long_poll, op.after_revision), now)
 
-    def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
+    def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
-        selection = Selection(*_select_events(request.parse(WatchPollOp)))
-        events, after_revision, has_more, work_units = poll(
-            self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
+        event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
+        events, after_revision, has_more, read_budget_cost = poll(
+            self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes
         )
-        self._read_queue.spend_budget(work_units, sum(map(event_bytes, events)))
+        self._read_queue.spend_budget(read_budget_cost, sum(map(event_bytes, events)))
         if events or has_more or now >= request.deadline:
             self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
             return
         self._replica.authorize(request)
-        self._polls.wait(after_revision, request, selection.prefixes, self._revision)
-        self.listen_for_entries()
+        self._pending_long_polls.wait(after_revision, request, event_filter.prefixes, self._revision)
+        self.subscribe_to_applied_entries()
         self.wake(request.deadline)
 
     def _update_polls(self, now: int) -> None:
         """Retry the polls whose keys have changed, and complete those that have reached their deadline."""
-        scanned_revision = self._polls.scanned_revision
-        self._retry_polls(self._polls.pop_changed(self._replica.machine.history), scanned_revision)
-        self._retry_polls(self._polls.pop_overdue(now), self._polls.scanned_revision)
+        scanned_revision = self._pending_long_polls.scanned_revision
+        self._retry_polls(
+            self._pending_long_polls.pop_waiters_of_changed_keys(self._replica.machine.history), scanned_revision
+        )
+        self._retry_polls(self._pending_long_polls.pop_overdue(now), self._pending_long_polls.scanned_revision)
 
     def _retry_polls(self, polls: list[tuple[int, ClientRequest]], scanned_revision: int) -> None:
         """Queue polls that have no events up to the revision `scanned_revision`."""
         for after_revision, request in polls:
-            self._read_queue.add(request, partial(self._try_poll, max(after_revision, scanned_revision)))
+            self._read_queue.add(
+                request, partial(self._complete_or_park_long_poll, max(after_revision, scanned_revision))
+            )
 
     # ---------------------------------------------------------------- sending
 
     def tick(self, now: int) -> None:
         """Send new events as credit allows, complete polls, and send progress marks."""
         self._deliver_events(now)
-        self._respond_with_positions()
+        self._respond_with_watch_revisions()
         if not self._open_watches:
             # Timers of closed watches must not wake the process.
             self._next_progress_check_at, self._has_unsent_events = NEVER, False
-        self.listen_for_entries(self.count > 0)
+        self.subscribe_to_applied_entries(self.count > 0)
         self._replica.timers[self] = NEVER
         self.wake(
             0
             if self._has_unsent_events
-            else min(self._next_progress_check_at, self._polls.deadline, self._notify_overflow_at)
+            else min(self._next_progress_check_at, self._pending_long_polls.deadline, self._notify_overflow_at)
         )
         if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
@@ -333,10 +339,10 @@ class WatchService(Service):
             self._check_permissions()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
-        if len(self._polls) and (has_new_revision or now >= self._polls.deadline):
+        if len(self._pending_long_polls) and (has_new_revision or now >= self._pending_long_polls.deadline):
             self._update_polls(now)
         if self._overflowed_watches or self._watches_notified_of_overflow:
-            self._notify_overflowed(now)
+            self._send_overflow_errors(now)
         if not self._open_watches:
             return
         if has_new_revision or self._has_unsent_events:
@@ -354,27 +360,32 @@ class WatchService(Service):
                 self._replica.reject(watch.request, error)
                 self._drop_watch(key)
         # This checks the permissions before a poll waits again.
-        self._retry_polls(self._polls.pop_matching(lambda _: True), self._polls.scanned_revision)
+        self._retry_polls(
+            self._pending_long_polls.pop_matching(lambda _: True), self._pending_long_polls.scanned_revision
+        )
 
     def _send_frames(self) -> None:
         config = self._config
         # The other half is for requests; see `reads.py`.
-        output = self._watches.collect(
+        collected_frames = self._watches.collect(
             config.watch_frame_max_bytes, config.turn_reply_max_bytes // 2, config.turn_work_max // 2
         )
         revision = self._revision
-        for keys, frame in output.frames:
+        for keys, frame in collected_frames.frames:
             for key in keys:
                 self._replies.add_frame(*_as_watch_key(key), revision, frame)
-        for key in output.compacted:
+        for key in collected_frames.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self._drop_watch(_as_watch_key(key))
-        for watch_key in map(_as_watch_key, self._watches.advanced_watch_keys):
-            opened_revision = self._replaying_watches.get(watch_key)
-            if opened_revision is not None and (self._watches.progress_revision(watch_key) or 0) >= opened_revision:
+        for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
+            revision_at_watch_open = self._replaying_watches.get(watch_key)
+            if (
+                revision_at_watch_open is not None
+                and (self._watches.progress_revision(watch_key) or 0) >= revision_at_watch_open
+            ):
                 del self._replaying_watches[watch_key]
-                self._send_progress_mark(watch_key, self._open_watches[watch_key])
-        self._has_unsent_events = output.has_more
+                self._send_progress_notification(watch_key, self._open_watches[watch_key])
+        self._has_unsent_events = collected_frames.has_more
 
     def _send_progress_and_close_idle(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
@@ -387,22 +398,22 @@ class WatchService(Service):
                 )
                 self._replies.add_error(*key, self._revision, error)
                 self._drop_watch(key)
-            elif (self._watches.progress_revision(key) or 0) > watch.progress_mark_revision:
-                self._send_progress_mark(key, watch)
+            elif (self._watches.progress_revision(key) or 0) > watch.last_progress_revision:
+                self._send_progress_notification(key, watch)
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
-    def _send_progress_mark(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.is_progress_mark_withheld = not (self._replica.role.leader_id or watch.is_from_etcd_port)
-        if not watch.is_progress_mark_withheld:
-            watch.progress_mark_revision = max(self._watches.progress_revision(key) or 0, watch.progress_mark_revision)
+    def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
+        watch.is_progress_notify_deferred = not (self._replica.role.leader_id or watch.is_from_etcd_port)
+        if not watch.is_progress_notify_deferred:
+            watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
             frame = ProgressFrame(
-                FRAME_PROGRESS, watch.progress_mark_revision, self._replica.machine.history.compaction_revision
+                FRAME_PROGRESS, watch.last_progress_revision, self._replica.machine.history.compaction_revision
             )
             self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
 
     def report(self) -> KvStatus:
         return {
             "watchers": self.count,
-            "watches_opened": self._opened_count,
-            "watches_ended": self._opened_count - len(self._open_watches),
+            "watches_opened": self._opened_watch_count,
+            "watches_ended": self._opened_watch_count - len(self._open_watches),
         }

@@ -31,17 +31,23 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import Result, error_message, nested_field_bytes
+from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
 from danube_raft.kv.transaction import estimate_visited_records
 from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_COMMIT, STAGE_LEADER, ClientRequest, SlowRequestLog
+from danube_raft.node.kv_server.requests import (
+    STAGE_APPLY,
+    STAGE_COMMIT,
+    STAGE_WAITING_FOR_LEADER,
+    ClientRequest,
+    SlowRequestLog,
+)
 from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
-from danube_raft.wire.codec import WireArray, read_as
+from danube_raft.wire.codec import WireArray, as_named_tuple
 from danube_raft.wire.commands import NAME, Command, build_command, pack_batch, to_command
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
@@ -59,7 +65,7 @@ ExpiredRequest = tuple[ClientRequest, DanubeRaftError]
 BYTES_CHARGED_PER_VISITED_RECORD = 16
 """Added to a write's size for each record that it is expected to visit on every replica. As a result, fewer expensive
 writes share an entry, and fewer can be pending."""
-MIN_ESTIMATED_RECORDS = 256
+MIN_VISITED_RECORDS_ESTIMATE = 256
 """Lower bound of that record estimate, because a range may grow before the write is applied."""
 
 LARGE_RESPONSE_BYTES = 4 << 10
@@ -127,9 +133,9 @@ class BatchQueue:
         self.waiting_bytes = 0
         self._quota = Quota(config, "{} commands are already pending; retry shortly", self)
         self._latency_histogram = Histogram()
-        self._latency_counts: dict[int, int] = {}
+        self._command_count_by_latency_ms: dict[int, int] = {}
         """Command counts by latency in ms, not yet added to `_latency_histogram`."""
-        self.failed_commands = 0
+        self.timed_out_command_count = 0
         """Number of client commands whose deadline passed before they were applied."""
 
     @property
@@ -140,8 +146,8 @@ class BatchQueue:
     @property
     def durations(self) -> Histogram:
         """Latency of commands, from arrival to response."""
-        while self._latency_counts:
-            duration_ms, count = self._latency_counts.popitem()
+        while self._command_count_by_latency_ms:
+            duration_ms, count = self._command_count_by_latency_ms.popitem()
             self._latency_histogram.observe(duration_ms * 1_000_000, count)
         return self._latency_histogram
 
@@ -253,27 +259,33 @@ class BatchQueue:
         Returns the batches up to `seq`, whose results this node did not see, and new proposals for the later batches,
         which may have been lost.
         """
-        covered_batches = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
-        for batch in covered_batches:
+        batches_in_snapshot = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
+        for batch in batches_in_snapshot:
             self._release_quota(len(batch.commands), batch.size)
-        return covered_batches, list(self._repropose_pending(now))
+        return batches_in_snapshot, list(self._repropose_pending(now))
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
         """Record the latency of completed batches, and log their slow requests."""
         for batch in batches:
             duration_ms = now - batch.arrived_at
-            self._latency_counts[duration_ms] = self._latency_counts.get(duration_ms, 0) + len(batch.commands)
+            self._command_count_by_latency_ms[duration_ms] = self._command_count_by_latency_ms.get(
+                duration_ms, 0
+            ) + len(batch.commands)
             if duration_ms < self._slow_log.threshold_ms:
                 continue
-            stages = ((STAGE_LEADER, batch.first_proposed_at), (STAGE_COMMIT, committed_at), (STAGE_APPLY, now))
+            stages = (
+                (STAGE_WAITING_FOR_LEADER, batch.first_proposed_at),
+                (STAGE_COMMIT, committed_at),
+                (STAGE_APPLY, now),
+            )
             for command, waiter in zip(batch.commands, batch.waiters, strict=True):
                 if isinstance(waiter, ClientRequest):
                     self._slow_log.record(command[NAME], batch.arrived_at, now, stages)
 
     def fence(self, seq: int, now: int) -> Iterator[Propose]:
         """Renumber and propose again the pending batches below `seq`, which can never be applied now that `seq` is."""
-        fenced_seqs = [batch_seq for batch_seq in self.pending if batch_seq < seq]
-        for old_seq in fenced_seqs:
+        overtaken_batch_seqs = [batch_seq for batch_seq in self.pending if batch_seq < seq]
+        for old_seq in overtaken_batch_seqs:
             batch = self.pending.pop(old_seq)
             batch.seq = self._next_seq
             batch.proposals_in_doubt = 0
@@ -295,11 +307,11 @@ class BatchQueue:
         if now < self.next_tick_at:
             return [], []
         self.next_tick_at = NEVER
-        retries: list[Propose] = []
-        expired: list[ExpiredRequest] = []
+        retried_proposals: list[Propose] = []
+        expired_requests: list[ExpiredRequest] = []
         for seq, batch in list(self.pending.items()):
             if now >= batch.deadline:
-                expired += self._expire_overdue_requests(batch, now)
+                expired_requests += self._expire_overdue_requests(batch, now)
                 if not batch.commands:
                     del self.pending[seq]
                     continue
@@ -309,11 +321,11 @@ class BatchQueue:
                 continue
             retry_at = batch.proposed_at + self._config.propose_retry_ms
             if self._has_leader and now >= retry_at and self._can_propose(now):
-                retries.append(self._propose(batch, now))
+                retried_proposals.append(self._propose(batch, now))
             elif self._has_leader:
                 self.next_tick_at = min(self.next_tick_at, max(retry_at, self._overloaded_until))
             self.next_tick_at = min(self.next_tick_at, batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS)
-        return retries, expired
+        return retried_proposals, expired_requests
 
     def _expire_overdue_requests(self, batch: Batch, now: int) -> list[ExpiredRequest]:
         client_waiters = [
@@ -323,9 +335,9 @@ class BatchQueue:
         expired_requests = [
             (waiter, self._deadline_error(batch)) for _, waiter in client_waiters if waiter.deadline <= now
         ]
-        self.failed_commands += len(overdue_positions)
+        self.timed_out_command_count += len(overdue_positions)
         if self._slow_log.is_slow(now - batch.arrived_at):
-            stages = ((STAGE_LEADER, min(batch.first_proposed_at, now)), (STAGE_COMMIT, now))
+            stages = ((STAGE_WAITING_FOR_LEADER, min(batch.first_proposed_at, now)), (STAGE_COMMIT, now))
             for position in overdue_positions:
                 self._slow_log.record(str(batch.commands[position][NAME]), batch.arrived_at, now, stages)
         if batch.proposals_in_doubt:
@@ -353,7 +365,7 @@ class BatchQueue:
         self._release_quota(len(positions), removed_bytes)
 
 
-def _limit_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
+def _trim_lease_page_for_old_clients(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
     """Limit a page of leases to the IDs below 2^53 or 2^63 if it starts there, unless it is for the etcd process.
 
     Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
@@ -364,7 +376,7 @@ def _limit_lease_page(request: ClientRequest, page: LeaseListResult) -> LeaseLis
     id_limit = next((id_limit for id_limit in (MAX_INTEGER, FIRST_NEGATIVE_LEASE_ID) if first_id < id_limit), None)
     if id_limit is None:
         return page
-    return LeaseListResult(tuple([row for row in page.rows if read_as(LeaseRow, row).lease < id_limit]))
+    return LeaseListResult(tuple([row for row in page.rows if as_named_tuple(LeaseRow, row).lease < id_limit]))
 
 
 class WriteService(Service):
@@ -372,7 +384,7 @@ class WriteService(Service):
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
         self.messages = {ProposeRejected: self._on_proposal_rejected}
-        self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.write_with_reads)
+        self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.propose_read_heavy_write)
         self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
         self._access = access
@@ -389,18 +401,18 @@ class WriteService(Service):
         """Build the log command for a request."""
         return self._access.build_command(request) if request.key else to_command(request.fields)
 
-    def write_with_reads(self, request: ClientRequest, now: int) -> None:
+    def propose_read_heavy_write(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may read as much as a range read, and may return far more data than it sends.
 
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
         self._read_queue.quota.check(request, reserve=False)
-        op, history = request.fields[OP], self._replica.machine.history
-        estimated_records = estimate_visited_records(history, request.parse(TxnOp)) if op == TXN else None
-        if estimated_records is not None or op == "lease_list":
+        op, mvcc_history = request.fields[OP], self._replica.machine.history
+        estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp)) if op == TXN else None
+        if estimated_visited_records is not None or op == "lease_list":
             request = request._replace(
                 size=request.size
-                + BYTES_CHARGED_PER_VISITED_RECORD * max(estimated_records or 0, MIN_ESTIMATED_RECORDS)
+                + BYTES_CHARGED_PER_VISITED_RECORD * max(estimated_visited_records or 0, MIN_VISITED_RECORDS_ESTIMATE)
             )
         self.write(request._replace(on_success=self._respond_within_budget), now)
 
@@ -410,8 +422,8 @@ class WriteService(Service):
         Encoding a thousand large responses in one iteration could exhaust memory.
         """
         if request.fields[OP] == "lease_list":
-            result = _limit_lease_page(request, LeaseListOp.read_result(result))
-        size = nested_field_bytes(result)
+            result = _trim_lease_page_for_old_clients(request, LeaseListOp.read_result(result))
+        size = tuple_fields_size_bytes(result)
 
         def respond(request: ClientRequest, now: int) -> None:  # noqa: ARG001
             self._read_queue.spend_budget(0, size)
@@ -528,6 +540,6 @@ class WriteService(Service):
     def report(self) -> KvStatus:
         return {
             "proposals_pending": self.batches.waiting_commands,
-            "proposals_failed": self.batches.failed_commands,
+            "proposals_failed": self.batches.timed_out_command_count,
             "write_seconds": self.batches.durations.report(),
         }

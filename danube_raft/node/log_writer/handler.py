@@ -2,7 +2,7 @@
 
 - Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
   which they arrive.
-- Consecutive Writes share one fsync, up to 1/`WRITE_GROUPS_PER_WINDOW` of the credit that consensus has for
+- Consecutive Writes share one fsync, up to 1/`MIN_FSYNCS_PER_UNACKED_WINDOW` of the credit that consensus has for
   unacknowledged writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit
   while the second group is being written. A CommitIndex within a group takes effect after the group's fsync, never
   before a preceding write.
@@ -39,7 +39,7 @@ from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.status import LogStatus
 from danube_raft.wire.term_starts import pack_term_starts, unpack_term_starts
 
-WRITE_GROUPS_PER_WINDOW = 4
+MIN_FSYNCS_PER_UNACKED_WINDOW = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
 
 _MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
@@ -68,20 +68,20 @@ class LogWriter(Handler):
         super().__init__()
         config = boot.config
         self._store = store
-        self._mark_keeper = MarkKeeper(
+        self._durable_mark_keeper = MarkKeeper(
             mark_file, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id
         )
         self._previous_node_ids = boot.replaces
         self._snapshot_io = snapshot_io
         self._pid = boot.pid
-        self._write_group_max_bytes = config.unacked_write_max_bytes // WRITE_GROUPS_PER_WINDOW
+        self._write_group_max_bytes = config.unacked_write_max_bytes // MIN_FSYNCS_PER_UNACKED_WINDOW
         self._jobs: deque[_Job] = deque()
         self._stopwatch = stopwatch
         self._fsync_durations = Histogram()
         self._measure_free_bytes = free_bytes
         self._read_only = boot.read_only
-        self._space_check_ms = config.space_check_ms
-        self._space_check_at = NEVER
+        self._disk_space_check_interval_ms = config.space_check_ms
+        self._next_disk_space_check_at = NEVER
         self._last_write_seq = 0
         self._now = 0
         self._ready = False
@@ -94,8 +94,8 @@ class LogWriter(Handler):
     def start(self, now: int) -> None:
         """Recover the log and report it to consensus. Raises RaftStateLost, NewerFormat or DiskFailed."""
         self._now = now
-        recovered_log = self._mark_keeper.open(now, self._previous_node_ids, read_only=self._read_only)
-        self._space_check_at = NEVER if self._measure_free_bytes is None else now
+        recovered_log = self._durable_mark_keeper.open(now, self._previous_node_ids, read_only=self._read_only)
+        self._next_disk_space_check_at = NEVER if self._measure_free_bytes is None else now
         self._ready = True
         self._send(
             local.Recovered(
@@ -107,7 +107,7 @@ class LogWriter(Handler):
                 runs=recovered_log.runs,
                 configurations=recovered_log.configurations,
                 pid=self._pid,
-                commit_index=min(self._mark_keeper.commit_index, recovered_log.last.index),
+                commit_index=min(self._durable_mark_keeper.commit_index, recovered_log.last.index),
             )
         )
 
@@ -125,7 +125,7 @@ class LogWriter(Handler):
         Any error terminates the process.
         """
         self._now = now
-        self._mark_keeper.tick(now)
+        self._durable_mark_keeper.tick(now)
         processed_bytes = 0
         while self._jobs and processed_bytes < self._write_group_max_bytes:
             try:
@@ -134,8 +134,8 @@ class LogWriter(Handler):
                 raise  # this log is intact
             except Corrupt as error:
                 raise RaftStateLost(error.message) from None
-        if self._measure_free_bytes is not None and now >= self._space_check_at:
-            self._space_check_at = now + self._space_check_ms
+        if self._measure_free_bytes is not None and now >= self._next_disk_space_check_at:
+            self._next_disk_space_check_at = now + self._disk_space_check_interval_ms
             self._snapshot_io.tick(now)
             self._send(local.FreeSpace(self._measure_free_bytes(), self._fsync_durations.summarize_recent()))
 
@@ -143,14 +143,14 @@ class LogWriter(Handler):
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
         if self._jobs:
             return self._now
-        return min(self._mark_keeper.tick_at, self._space_check_at)
+        return min(self._durable_mark_keeper.tick_at, self._next_disk_space_check_at)
 
     def report(self, now: int) -> LogStatus:  # noqa: ARG002
         return {"log_fsync_seconds": self._fsync_durations.report()}
 
     def close(self) -> None:
         self._snapshot_io.close()
-        self._mark_keeper.close()
+        self._durable_mark_keeper.close()
         self._store.close()
 
     def _execute_next_jobs(self, max_bytes: int) -> int:
@@ -170,13 +170,13 @@ class LogWriter(Handler):
             self._jobs.popleft()
         if not write_group:
             return self._execute_job(self._jobs.popleft())
-        self._mark_keeper.before_write(write_group)
+        self._durable_mark_keeper.before_write(write_group)
         started_ns = self._stopwatch()
         self._store.write(write_group)
         self._fsync_durations.observe(self._stopwatch() - started_ns)
-        self._mark_keeper.after_write(write_group)
+        self._durable_mark_keeper.after_write(write_group)
         if commit_index:
-            self._mark_keeper.record_commit(commit_index)
+            self._durable_mark_keeper.record_commit(commit_index)
         self._send(local.Durable(write_group[-1].seq))
         return group_bytes
 
@@ -184,23 +184,23 @@ class LogWriter(Handler):
         """Execute one job. Returns the number of bytes read or written."""
         if isinstance(job, local.InstallPoint):
             self._advance_write_seq(job.seq)
-            self._mark_keeper.before_install()
+            self._durable_mark_keeper.before_install()
             log_start = LogBase(job.stamp_ms, job.configuration)
             term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
             self._store.install_snapshot(job.index, job.term, job.chain, log_start, term_starts)
-            self._mark_keeper.after_install()
+            self._durable_mark_keeper.after_install()
             self._send(local.Durable(job.seq))
         elif isinstance(job, local.Purge):
-            self._mark_keeper.before_purge(job.index)
+            self._durable_mark_keeper.before_purge(job.index)
             self._store.purge(job.index, LogBase(job.stamp_ms, job.configuration))
         elif isinstance(job, local.CommitIndex):
-            self._mark_keeper.record_commit(job.index)
+            self._durable_mark_keeper.record_commit(job.index)
         elif isinstance(job, local.GetChain):
             if not self._read_only:
-                self._mark_keeper.before_snapshot(job.index)
+                self._durable_mark_keeper.before_snapshot(job.index)
             self._send(local.Chain(*self._store.position_at(job.index)))
         elif isinstance(job, local.GetOutline | local.CompareEntry):
-            self._send(self._read_for_history_check(job))
+            self._send(self._read_for_log_divergence_check(job))
         elif isinstance(job, local.ReadChunk):
             chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)
@@ -216,7 +216,7 @@ class LogWriter(Handler):
             return sum(map(entry_bytes, entries))
         return 0
 
-    def _read_for_history_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
+    def _read_for_log_divergence_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
         """Return what a history check needs from the log."""
         store = self._store
         if isinstance(job, local.CompareEntry):

@@ -35,7 +35,7 @@ from danube_raft.storage.files import DISK, convert_os_errors, is_directory
 from danube_raft.storage.snapshot_file import FSYNC_INTERVAL_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
-from danube_raft.wire.codec import read_as
+from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
@@ -47,7 +47,7 @@ BACKUP_LEASE_ID = MAX_INTEGER
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
 REQUEST_TIMEOUT_MS = 5_000
-CHECK_INTERVAL_S = 5.0
+BACKUP_DUE_CHECK_INTERVAL_S = 5.0
 """The interval between checks of the directory, unless backups are due more often."""
 RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
@@ -134,7 +134,7 @@ class BackupScheduler:
             log.warning("backup failed: %s", error.message)
             self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
             return RETRY_DELAY_S
-        return CHECK_INTERVAL_S
+        return BACKUP_DUE_CHECK_INTERVAL_S
 
     def _is_backup_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
@@ -168,9 +168,9 @@ class BackupScheduler:
         (reply,) = client.unpack_replies(
             self._client.request(body, 2 * REQUEST_TIMEOUT_MS, self._view.keys, as_admin=True)
         )
-        if reply[client.R_STATUS]:
-            raise errors.from_wire(reply[client.R_STATUS], client.read_error(reply).message)
-        return op.read_result(reply[client.R_RESULT :])
+        if reply[client.REPLY_STATUS]:
+            raise errors.from_wire(reply[client.REPLY_STATUS], client.read_error(reply).message)
+        return op.read_result(reply[client.REPLY_RESULT :])
 
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:
@@ -206,14 +206,14 @@ class BackupScheduler:
         self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
         deadline = time.monotonic() + self._config.snapshot_max_ms / 1_000
         result = self._request(SnapshotTakeOp())
-        poll_op = SnapshotTakeOp(index=result.requested_index)
+        snapshot_poll_request = SnapshotTakeOp(index=result.requested_index)
         while result.snapshot is None:
             if time.monotonic() > deadline:
                 raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
             self._closing.wait(POLL_INTERVAL_S)
             self._keep_lease_alive()
-            result = self._request(poll_op)
-        snapshot = read_as(SnapshotRow, result.snapshot)
+            result = self._request(snapshot_poll_request)
+        snapshot = as_named_tuple(SnapshotRow, result.snapshot)
         return SnapshotMeta(
             snapshot.last_index,
             snapshot.last_term,
@@ -256,10 +256,10 @@ class BackupScheduler:
         older_paths = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest_path.name]
         for path in older_paths[: max(0, len(older_paths) + 1 - self._config.backup_keep)]:
             path.unlink(missing_ok=True)
-        temporary_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
+        temp_file_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
         for path in self._directory.iterdir():
             with suppress(FileNotFoundError):
-                if temporary_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_FILE_AGE_S:
+                if temp_file_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_FILE_AGE_S:
                     path.unlink()
 
     def _copy_file(self, source: Path, target: Path) -> None:

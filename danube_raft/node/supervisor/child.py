@@ -50,8 +50,8 @@ class Child:
         if exit_code is None:
             return None
         exit_status = f"killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f"exit code {exit_code}"
-        detail = "" if self.error is None else f": {self.error.message}"
-        return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{detail}"
+        error_suffix = "" if self.error is None else f": {self.error.message}"
+        return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{error_suffix}"
 
     def failure_cause(self) -> str:
         """Return `Restart.find_root_cause` for a process that has exited or is stuck."""
@@ -91,6 +91,6 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
     return next(failed_children, next((child for child in exited_children if child.process.returncode <= 0), None))
 
 
-def find_crashed(children: Sequence[Child]) -> Child | None:
+def find_crashed_child(children: Sequence[Child]) -> Child | None:
     """Return a process that exited without an error report, which indicates a bug."""
     return next((child for child in children if child.describe_exit() and child.error is None), None)

@@ -13,11 +13,11 @@ from prometheus_client.core import Metric
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
+GRPC_UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
 WATCH_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
 LEASE_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Lease"}
 
-ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
+ETCD_METRIC_ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_server_has_leader", "has_leader", {}),
     ("etcd_server_is_leader", "is_leader", {}),
     ("etcd_server_leader_changes_seen", "leader_changes", {}),
@@ -34,7 +34,7 @@ ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_network_peer_received_bytes", "peer_received_bytes", {}),
     ("etcd_network_peer_sent_bytes", "peer_sent_bytes", {}),
     ("etcd_network_peer_round_trip_time_seconds", "peer_round_trip_seconds", {}),
-    ("grpc_server_handling_seconds", "write_seconds", UNARY_LABELS | {"grpc_method": "Put"}),
+    ("grpc_server_handling_seconds", "write_seconds", GRPC_UNARY_LABELS | {"grpc_method": "Put"}),
 )
 """Each row has etcd's name, the native name without its prefix, and the extra labels that etcd's metric carries."""
 
@@ -46,9 +46,9 @@ GRPC_CODES = {
 """The gRPC status code for each error class. All other errors map to InvalidArgument."""
 
 
-def etcd_aliases(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
+def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
     """Derive etcd's metrics from the native metrics in `native_metrics`, which is keyed by name without the prefix."""
-    for name, native_name, labels in ALIASES:
+    for name, native_name, labels in ETCD_METRIC_ALIASES:
         if native_name in native_metrics:
             native_metric = native_metrics[native_name]
             alias = Metric(name, f"etcd-compatible alias of {native_metric.name}.", native_metric.type)
@@ -104,24 +104,24 @@ def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> 
 def _grpc_metrics(
     requests: float, responses: float, errors: Mapping[str, float], watches_opened: float, watches_closed: float
 ) -> Iterator[Metric]:
-    started_metric = Metric(
+    started_rpcs_metric = Metric(
         "grpc_server_started",
         "Number of requests received and watches opened, over all client protocols.",
         "counter",
     )
-    for labels, count in ((UNARY_LABELS, requests), (WATCH_LABELS, watches_opened), (LEASE_LABELS, 0)):
-        started_metric.add_sample("grpc_server_started_total", labels, count)
+    for labels, count in ((GRPC_UNARY_LABELS, requests), (WATCH_LABELS, watches_opened), (LEASE_LABELS, 0)):
+        started_rpcs_metric.add_sample("grpc_server_started_total", labels, count)
     counts_by_code = {"OK": responses, "Unavailable": 0.0}
     for error, count in errors.items():
         code = GRPC_CODES.get(error, "InvalidArgument")
         counts_by_code[code] = counts_by_code.get(code, 0) + count
-    handled_metric = Metric(
+    handled_rpcs_metric = Metric(
         "grpc_server_handled",
         "Number of requests completed and watches closed, over all client protocols, by gRPC status code.",
         "counter",
     )
     for code, count in counts_by_code.items():
-        handled_metric.add_sample("grpc_server_handled_total", UNARY_LABELS | {"grpc_code": code}, count)
+        handled_rpcs_metric.add_sample("grpc_server_handled_total", GRPC_UNARY_LABELS | {"grpc_code": code}, count)
     for labels, count in ((WATCH_LABELS, watches_closed), (LEASE_LABELS, 0)):
-        handled_metric.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
-    yield from (started_metric, handled_metric)
+        handled_rpcs_metric.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
+    yield from (started_rpcs_metric, handled_rpcs_metric)

@@ -71,8 +71,8 @@ class EtcdProcess:
         if not self._url or self._ready_at:
             return ""
         # Below ETCD_MIN_FEATURE_LEVEL the port does not listen anyway, so a process that runs again has recovered.
-        has_recovered = feature_level < ETCD_MIN_FEATURE_LEVEL and any(view.report for view in self.view)
-        if self.failure and not has_recovered:
+        is_last_failure_obsolete = feature_level < ETCD_MIN_FEATURE_LEVEL and any(view.report for view in self.view)
+        if self.failure and not is_last_failure_obsolete:
             return f"the etcd port is not listening: {self.failure}"
         return "the etcd port is not listening yet" if feature_level >= ETCD_MIN_FEATURE_LEVEL else ""
 
@@ -97,7 +97,7 @@ class EtcdProcess:
             self._receive(child, now)
         reason = child.describe_exit() if has_exited else None
         if reason is None and child.view.is_stuck(now):
-            reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
+            reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
         if reason is None:
             return None
         restart = Restart(reason, process=ETCD, cause=child.failure_cause())

@@ -25,7 +25,7 @@ from danube_raft.wire import client
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
-READ_DEADLINE_MS = 800
+READINESS_READ_TIMEOUT_MS = 800
 """The deadline of the readiness read. It is below the default `slow_request_ms`, so that probing a leaderless node
 does not flood its log with slow requests."""
 RESPONSE_TIMEOUT_MS = 1_500
@@ -43,7 +43,7 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
     is_restarting = view.exit_reason and not any(process.ready for process in view.processes)
     reasons = [f"{view.exit_reason}; the node is restarting its core processes"] if is_restarting else []
     reasons += [
-        f"{process.name} (pid {process.pid}) has made no progress for {now - process.progress_at} ms (limit: "
+        f"{process.name} (pid {process.pid}) has made no progress for {now - process.last_progress_at} ms (limit: "
         f"{process.watchdog_timeout_ms} ms); the node is about to restart its core processes"
         for process in view.processes
         if process.is_stuck(now)
@@ -55,23 +55,27 @@ def unready_reasons(view: NodeView, now: int, loopback_client: LoopbackClient) -
     """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
     if view.phase == BOOTSTRAPPING:
         return [view.wait_reason() or "the node is starting"]
-    reasons = unhealthy_reasons(view, now) or _startup_reasons(view) or _failed_read_reasons(loopback_client, view.keys)
+    reasons = (
+        unhealthy_reasons(view, now)
+        or _startup_unready_reasons(view)
+        or _failed_read_reasons(loopback_client, view.keys)
+    )
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if reasons:
         reasons += missing_member_reasons(status)
-    elif etcd_reason := view.etcd_unready_reason:
-        reasons = [etcd_reason]
+    elif etcd_unready_reason := view.etcd_unready_reason:
+        reasons = [etcd_unready_reason]
     return reasons + fault_reasons(status)
 
 
-def _startup_reasons(view: NodeView) -> list[str]:
+def _startup_unready_reasons(view: NodeView) -> list[str]:
     """Describe the processes that are still starting, or are loading a snapshot from the leader."""
-    activities = view.long_operations()
+    long_operation_by_process = view.long_operations()
     return [
-        f"{process.name} is {activities.get(process.name, 'still starting')}"
+        f"{process.name} is {long_operation_by_process.get(process.name, 'still starting')}"
         for process in view.processes
-        if process.name in activities or not process.ready
+        if process.name in long_operation_by_process or not process.ready
     ]
 
 
@@ -79,13 +83,13 @@ def _failed_read_reasons(loopback_client: LoopbackClient, keys: NodeKeys | None)
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     op = EMPTY_RANGE_READ
     read_request = client.pack_request(
-        op.declaration.name, 1, *op.to_wire(), timeout_ms=READ_DEADLINE_MS, consistency=client.LINEARIZABLE
+        op.declaration.name, 1, *op.to_wire(), timeout_ms=READINESS_READ_TIMEOUT_MS, consistency=client.LINEARIZABLE
     )
     try:
         (reply,) = client.unpack_replies(loopback_client.request(read_request, RESPONSE_TIMEOUT_MS, keys))
     except Rejected as error:
         return [error.message]
-    is_serving = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
+    is_serving = reply[client.REPLY_STATUS] in (client.STATUS_OK, Overloaded.code)
     return [] if is_serving else [client.read_error(reply).message]
 
 

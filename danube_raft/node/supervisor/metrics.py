@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
-from danube_raft.node.supervisor.etcd_metrics import etcd_aliases
+from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
@@ -148,7 +148,7 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         native_metrics = {metric.name.removeprefix(METRIC_PREFIX): metric for metric in self._native_metrics()}
-        return [*native_metrics.values(), *etcd_aliases(native_metrics)]
+        return [*native_metrics.values(), *derive_etcd_metrics(native_metrics)]
 
     def _backup_report(self) -> dict[str, object]:
         """The supervisor's own report: the backup status, and the metrics derived from it."""
@@ -166,19 +166,19 @@ class NodeCollector(Collector):
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
         yield from self._leadership_metrics(reports.get(CONSENSUS, {}))
-        digest_differs_help = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
-        digest_difference = reports.get(KV, {}).get("digest_difference")
+        digest_mismatch_help_text = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
+        digest_mismatch_description = reports.get(KV, {}).get("digest_difference")
         yield GaugeMetricFamily(
-            METRIC_PREFIX + "digest_differs", digest_differs_help, value=int(bool(digest_difference))
+            METRIC_PREFIX + "digest_differs", digest_mismatch_help_text, value=int(bool(digest_mismatch_description))
         )
         yield _alarm_metric(reports.get(KV, {}))
         reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backup_report()}
-        for build_metric, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
+        for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
             for process, help_texts in metrics.items():
                 report = reports_by_process.get(process, {})
                 for name, help_text in help_texts.items():
                     if report.get(name) is not None:
-                        yield build_metric(name, help_text, report[name])
+                        yield metric_factory(name, help_text, report[name])
         yield from _counter_metrics(reports)
         errors_metric = CounterMetricFamily(
             METRIC_PREFIX + "request_errors",

@@ -6,7 +6,7 @@
 - Other failures cause a restart. The first restart is immediate; later restarts back off exponentially from
   `RESTART_DELAY_MS` to `RESTART_DELAY_MAX_MS`.
 - A stable boot resets the failure count. A boot is stable if it was ready for `STABLE_UPTIME_MS`, or ran for
-  `STABLE_UNREADY_UPTIME_MS` without becoming ready, as happens during quorum loss.
+  `UNREADY_FAILURE_COUNT_RESET_MS` without becoming ready, as happens during quorum loss.
 - More than `STARTUP_FAILURES_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are
   a crash loop, and the node exits. The second limit is higher because a node that serves between failures is still
   useful.
@@ -32,7 +32,7 @@ RESTART_DELAY_MS = 50
 RESTART_DELAY_MAX_MS = 5_000
 STABLE_UPTIME_MS = 60_000
 """A boot that was ready for longer than this resets the failure count."""
-STABLE_UNREADY_UPTIME_MS = 3_600_000
+UNREADY_FAILURE_COUNT_RESET_MS = 3_600_000
 """A boot that ran for longer than this without becoming ready also resets the failure count."""
 STARTUP_FAILURES_MAX = 10
 """Boots that fail immediately reach this limit within 20 s, most of which is backoff."""
@@ -42,8 +42,8 @@ FAILURES_MAX = 50
 SPACE_AVAILABLE_REASON = "disk space is available again"
 """The reason for restarting a read-only node that can accept writes again."""
 DISK_FULL_AGAIN_WINDOW_MS = 60_000
-READ_ONLY_HOLD_MS = 1_000
-READ_ONLY_HOLD_MAX_MS = 300_000
+READ_ONLY_BACKOFF_INITIAL_MS = 1_000
+READ_ONLY_BACKOFF_MAX_MS = 300_000
 NO_SPACE_RETRY_MS = 5_000
 """The delay between starts while the disk is too full even for a read-only node."""
 
@@ -73,7 +73,7 @@ class BootOutcome:
         """Whether the boot ran long enough to reset the failure count."""
         if self.ready_at:
             return self.ended_at - self.ready_at > STABLE_UPTIME_MS
-        return self.ended_at - self.started_at > STABLE_UNREADY_UPTIME_MS
+        return self.ended_at - self.started_at > UNREADY_FAILURE_COUNT_RESET_MS
 
 
 class FullDisk:
@@ -85,18 +85,18 @@ class FullDisk:
 
     The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
     single file may need more than is free. If the disk is full again within `DISK_FULL_AGAIN_WINDOW_MS`, the node
-    therefore stays read-only regardless of the reported space: for `READ_ONLY_HOLD_MS` at first, doubling each time up
-    to `READ_ONLY_HOLD_MAX_MS`.
+    therefore stays read-only regardless of the reported space: for `READ_ONLY_BACKOFF_INITIAL_MS` at first, doubling
+    each time up to `READ_ONLY_BACKOFF_MAX_MS`.
     """
 
     def __init__(self, config: Config, data_dir: Path) -> None:
         self._config = config
-        self._path = data_dir
+        self._data_dir_path = data_dir
         self._ballast = Ballast(data_dir, config.ballast_bytes)
         self.read_only = False
         self._min_read_only_ms = 0
         self._read_only_until = 0
-        self._left_read_only_at: int | None = None
+        self._read_only_ended_at: int | None = None
 
     def allocate_ballast(self) -> None:
         """Create the ballast file before a start, unless the node is read-only."""
@@ -110,16 +110,18 @@ class FullDisk:
         self.read_only = True
         self._ballast.release()
         is_full_again = (
-            self._left_read_only_at is not None and now - self._left_read_only_at < DISK_FULL_AGAIN_WINDOW_MS
+            self._read_only_ended_at is not None and now - self._read_only_ended_at < DISK_FULL_AGAIN_WINDOW_MS
         )
         self._min_read_only_ms = (
-            min(max(2 * self._min_read_only_ms, READ_ONLY_HOLD_MS), READ_ONLY_HOLD_MAX_MS) if is_full_again else 0
+            min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), READ_ONLY_BACKOFF_MAX_MS)
+            if is_full_again
+            else 0
         )
         self._read_only_until = now + self._min_read_only_ms
         duration_note = f" (for at least {self._min_read_only_ms // 1_000} s)" if self._min_read_only_ms else ""
         log.warning(
             "the disk that holds %s is full; the node is read-only%s until you free up space",
-            self._path,
+            self._data_dir_path,
             duration_note,
         )
         return 0
@@ -128,11 +130,11 @@ class FullDisk:
         """Whether the node is read-only and could write again."""
         if not self.read_only or now < self._read_only_until:
             return False
-        return free_bytes(self._path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
+        return free_bytes(self._data_dir_path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
 
     def leave_read_only(self, now: int) -> None:
         """Leave read-only mode at the next start, because space is available again."""
-        self._left_read_only_at = now
+        self._read_only_ended_at = now
         self.read_only = False
 
 
@@ -140,7 +142,7 @@ class RestartPolicy:
     """Counts one node's failures and applies the restart policy."""
 
     def __init__(self, config: Config, full_disk: FullDisk) -> None:
-        self._disk_stable_ms = config.disk_stable_ms
+        self._repeat_disk_failure_window_ms = config.disk_stable_ms
         self._full_disk = full_disk
         self._disk_failed_at: int | None = None
         self.failures = 0
@@ -154,7 +156,7 @@ class RestartPolicy:
             return 0
         if isinstance(error, errors.DiskFull):
             return self._full_disk.enter_read_only(outcome.ended_at)
-        if error is not None and _is_permanent(error, outcome):
+        if error is not None and _is_permanent_error(error, outcome):
             raise error
         if isinstance(error, errors.RaftStateLost):
             self.failures = self._startup_failure_count = 0
@@ -179,14 +181,14 @@ class RestartPolicy:
 
     def _record_disk_failure(self, error: errors.DiskFailed, now: int) -> None:
         previous_failure_at, self._disk_failed_at = self._disk_failed_at, now
-        if previous_failure_at is not None and now - previous_failure_at < self._disk_stable_ms:
+        if previous_failure_at is not None and now - previous_failure_at < self._repeat_disk_failure_window_ms:
             raise type(error)(
                 f"{error.message}; the disk also failed {(now - previous_failure_at) // 1_000} s earlier, "
                 "so the node stays down"
             )
 
 
-def _is_permanent(error: errors.DanubeRaftError, outcome: BootOutcome) -> bool:
+def _is_permanent_error(error: errors.DanubeRaftError, outcome: BootOutcome) -> bool:
     if isinstance(error, _PERMANENT_ERRORS):
         return True
     return not outcome.has_served and (not outcome.has_spawned or isinstance(error, errors.PortInUse))

@@ -31,7 +31,13 @@ from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
-from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child, find_crashed, find_root_cause, is_root_cause
+from danube_raft.node.supervisor.child import (
+    ERROR_REPORT_WAIT_MS,
+    Child,
+    find_crashed_child,
+    find_root_cause,
+    is_root_cause,
+)
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
@@ -44,7 +50,7 @@ from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
-PAUSE_THRESHOLD_MS = 1_000
+SUPERVISOR_STALL_THRESHOLD_MS = 1_000
 """If an event-loop iteration is this late, the supervisor itself was paused."""
 STACK_DUMP_WAIT_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
@@ -99,7 +105,7 @@ class Supervisor:
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._first_ready_at = 0
         """When the core processes first served; 0 if they never have."""
-        self._has_printed_ready = self._has_notified_systemd_ready = False
+        self._has_printed_ready_line = self._has_notified_systemd_ready = False
         self._ready_at = 0
         self._next_progress_log_at = 0
         self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
@@ -115,7 +121,7 @@ class Supervisor:
     def run(self) -> int:
         """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
         try:
-            while (outcome := self._run_boot()) is not None:
+            while (outcome := self._start_and_monitor_processes()) is not None:
                 self._view.record_exit(outcome.reason, _wall_ms(), *self._failed_process_and_cause)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 self._kill_children()
@@ -135,7 +141,7 @@ class Supervisor:
             self._view.mark_stopping()
             self._systemd.notify_stopping()
             self._etcd_process.stop(self._config.stop_timeout_ms)
-            self._stop_in_order()
+            self._stop_children_in_order()
             return 0
         finally:
             self._etcd_process.kill()
@@ -145,7 +151,7 @@ class Supervisor:
 
     # ---------------------------------------------------------------- start
 
-    def _run_boot(self) -> BootOutcome | None:
+    def _start_and_monitor_processes(self) -> BootOutcome | None:
         """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
         started_at, has_spawned = monotonic_ms(), False
         self._error = None
@@ -181,14 +187,16 @@ class Supervisor:
         self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
 
     def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
-        epoch = boot.identity.boot_epoch
-        edge = LocalEdge(self._context, ipc_address(boot.socket_dir, epoch)(SUPERVISOR, name), True, epoch)
+        boot_epoch = boot.identity.boot_epoch
+        ipc_channel = LocalEdge(
+            self._context, ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name), True, boot_epoch
+        )
         try:
             process = self._spawn(name)
         except OSError as error:
-            edge.close()
+            ipc_channel.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
-        child = Child(process, edge, ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()))
+        child = Child(process, ipc_channel, ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()))
         # A broken pipe means that the child has already exited. `_monitor` determines the cause.
         with contextlib.suppress(BrokenPipeError):
             child.stdin.write(boot.to_line())
@@ -221,10 +229,10 @@ class Supervisor:
             self._publish_status()
             if is_stop_requested:
                 return None
-            if now - previous_check_at > PAUSE_THRESHOLD_MS + self._config.progress_ms:
+            if now - previous_check_at > SUPERVISOR_STALL_THRESHOLD_MS + self._config.progress_ms:
                 # The supervisor itself was paused, so missing progress reports do not show that a child is stuck.
                 for view in (*(child.view for child in self._children), *self._etcd_process.view):
-                    view.progress_at = now
+                    view.last_progress_at = now
             previous_check_at = now
             if restart := self._etcd_process.monitor(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
@@ -232,7 +240,7 @@ class Supervisor:
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
             if exited_child is not None:
-                return self._explain_exit(exited_child)
+                return self._describe_root_cause_exit(exited_child)
             if self._full_disk.has_space_again(now):
                 return SPACE_AVAILABLE_REASON
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
@@ -240,7 +248,7 @@ class Supervisor:
                 self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())
                 return self._dump_stacks(stuck_child, now)
 
-    def _explain_exit(self, exited_child: Child) -> str:
+    def _describe_root_cause_exit(self, exited_child: Child) -> str:
         """Describe the exit that caused the others.
 
         Waits briefly, because the error report of that process determines the restart policy and may arrive last.
@@ -252,7 +260,7 @@ class Supervisor:
             root_cause = find_root_cause(self._children)
             remaining_ms = deadline - monotonic_ms()
             if root_cause is not None or remaining_ms <= 0:
-                failed_child = root_cause or find_crashed(self._children) or exited_child
+                failed_child = root_cause or find_crashed_child(self._children) or exited_child
                 self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())
                 return f"{failed_child.describe_exit()}"
             self._await_event(remaining_ms)
@@ -261,14 +269,14 @@ class Supervisor:
         self,
         wait_ms: int,
         stop_descriptors: tuple[int, ...] = (),
-        edges: tuple[LocalEdge, ...] = (),
+        ipc_channels: tuple[LocalEdge, ...] = (),
     ) -> bool:
         """Wait until a message arrives, a process exits, or one of `stop_descriptors` is readable (returns True)."""
         self._systemd.ping_watchdog(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
-        for pollable in (*stop_descriptors, *(edge.socket for edge in edges)):
+        for pollable in (*stop_descriptors, *(ipc_channel.socket for ipc_channel in ipc_channels)):
             poller.register(pollable, zmq.POLLIN)
         # Do not call `describe_exit()`, which would reap a process whose exit the caller has not seen yet.
         children_by_descriptor = {
@@ -300,9 +308,11 @@ class Supervisor:
         """Send status changes to systemd and the kv-server."""
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
-        activities = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
-        reasons = activities + missing_member_reasons(status) + fault_reasons(status)
-        self._systemd.notify_status("; ".join(reasons) or view.etcd_unready_reason or status.get("role", "starting"))
+        long_operation_descriptions = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
+        status_messages = long_operation_descriptions + missing_member_reasons(status) + fault_reasons(status)
+        self._systemd.notify_status(
+            "; ".join(status_messages) or view.etcd_unready_reason or status.get("role", "starting")
+        )
         # This end of the edge can send only after it has received a message.
         if view.report(KV) and self._sent_diagnostics != (diagnostics := view.diagnostics()):
             self._sent_diagnostics = diagnostics
@@ -319,7 +329,7 @@ class Supervisor:
             self._next_progress_log_at = now + PROGRESS_LOG_INTERVAL_MS
             text = "; ".join(f"{name} is {activity}" for name, activity in activities.items())
             log.info("%s", text)
-            if self._embedded and not self._has_printed_ready:
+            if self._embedded and not self._has_printed_ready_line:
                 _print_line(text)
 
     def _render_metrics(self) -> bytes:
@@ -344,8 +354,8 @@ class Supervisor:
             self._has_notified_systemd_ready = True
             self._systemd.notify_ready()
         # A script that waits for this line has no other way to learn that the port failed, and would wait forever.
-        if (not unready_reason or self._etcd_process.failure) and not self._has_printed_ready:
-            self._has_printed_ready = True
+        if (not unready_reason or self._etcd_process.failure) and not self._has_printed_ready_line:
+            self._has_printed_ready_line = True
             config = self._config
             _print_line(
                 f"ready endpoint={config.client_address} raft={config.raft_address} "
@@ -357,11 +367,11 @@ class Supervisor:
         child.process.send_signal(signal.SIGUSR1)
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(STACK_DUMP_WAIT_MS / 1000)
-        return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
+        return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
 
     # ---------------------------------------------------------------- stop
 
-    def _stop_in_order(self) -> None:
+    def _stop_children_in_order(self) -> None:
         """Stop the kv-server first, because it needs the other processes to finish requests and transfer leadership."""
         deadline = monotonic_ms() + self._config.stop_timeout_ms
         for child in reversed(self._children):

@@ -54,7 +54,7 @@ class Systemd:
         """Send a message without blocking or raising. Returns False if it must be retried."""
         if not self._address:
             return True
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, self._address)
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as datagram_socket:
+            datagram_socket.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, self._address)
             return True
         return False

@@ -27,7 +27,7 @@ DOWN = "down"
 """The core processes have exited, and the supervisor is about to restart them."""
 STOPPING = "stopping"
 
-IMPORT_TIMEOUT_MS = 20_000
+MODULE_IMPORT_TIMEOUT_MS = 20_000
 """The watchdog timeout while a process imports its modules and cannot report progress. The imports need about 0.25 s
 of CPU time, but can take more than 5 s on an overloaded host."""
 
@@ -47,14 +47,14 @@ class Restart(NamedTuple):
 class ProcessView:
     """One process during one boot epoch."""
 
-    def __init__(self, name: str, pid: int, stuck_ms: int, now: int) -> None:
+    def __init__(self, name: str, pid: int, running_timeout_ms: int, now: int) -> None:
         self.name = name
         self.pid = pid
-        self.watchdog_timeout_ms = max(stuck_ms, IMPORT_TIMEOUT_MS)
+        self.watchdog_timeout_ms = max(running_timeout_ms, MODULE_IMPORT_TIMEOUT_MS)
         """The watchdog kills the process after this long without progress."""
-        self._running_watchdog_timeout_ms = stuck_ms
+        self._running_watchdog_timeout_ms = running_timeout_ms
         self.ready = False
-        self.progress_at = now
+        self.last_progress_at = now
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
         self.activity = ""
@@ -62,13 +62,13 @@ class ProcessView:
 
     def record_progress(self, now: int, activity: str = "") -> None:
         """Record a progress report. The first report shows that the process has imported its modules."""
-        self.progress_at = now
+        self.last_progress_at = now
         self.activity = activity
         self.watchdog_timeout_ms = self._running_watchdog_timeout_ms
 
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""
-        return now - self.progress_at > self.watchdog_timeout_ms
+        return now - self.last_progress_at > self.watchdog_timeout_ms
 
 
 class NodeView:
@@ -90,7 +90,7 @@ class NodeView:
         self.last_restart = Restart()
         self.exit_reason = ""
         """Why the core processes last exited."""
-        self._jobs_failed_at: JobFailures = {}
+        self._last_job_failure_times: JobFailures = {}
         self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
         self.wait_reason: Callable[[], str] = str
@@ -118,9 +118,9 @@ class NodeView:
     def record_report(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
         """Store the newest status of a process, and the time if it shows that a forked job has failed."""
         if report.get("snapshots_failed", 0) > process.report.get("snapshots_failed", 0):
-            self._jobs_failed_at = self._jobs_failed_at | {"snapshots_failed_at_ms": wall_ms}
+            self._last_job_failure_times = self._last_job_failure_times | {"snapshots_failed_at_ms": wall_ms}
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
-            self._jobs_failed_at = self._jobs_failed_at | {"digests_failed_at_ms": wall_ms}
+            self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
         process.report = report
 
     def mark_stopping(self) -> None:
@@ -137,8 +137,8 @@ class NodeView:
         commit_index = self.report(CONSENSUS).get("commit_index", 0)
         if process.name != KV or process.ready:
             return ""
-        if awaited_nodes := self.report(KV).get("level_awaits"):
-            return f"waiting for the feature level of {awaited_nodes}"
+        if nodes_with_unknown_level := self.report(KV).get("level_awaits"):
+            return f"waiting for the feature level of {nodes_with_unknown_level}"
         return f"applying the log: entry {applied_index} of {commit_index}" if applied_index < commit_index else ""
 
     def diagnostics(self) -> SupervisorDiagnostics:
@@ -148,7 +148,7 @@ class NodeView:
             "restart_reason": self.last_restart.reason,
             "restart_at_ms": self.last_restart.wall_ms,
             "etcd_unready": self.etcd_unready_reason,
-            **self._jobs_failed_at,
+            **self._last_job_failure_times,
             **self.backup,
             **self._certificate_status(),
         }

@@ -65,12 +65,12 @@ StartJob: TypeAlias = Callable[[bytes, Callable[[SnapshotEncoder], JobSteps]], B
 
 
 class JobRunner:
-    """Runs one job at a time for its owner, which calls `tick` at `poll_at`. Aborts a job that exceeds `max_ms`."""
+    """Runs one job at a time for its owner, which calls `tick` at `poll_at`. Aborts a job that exceeds `timeout_ms`."""
 
-    def __init__(self, start_job: StartJob, max_ms: int) -> None:
+    def __init__(self, start_job: StartJob, timeout_ms: int) -> None:
         self.poll_at = NEVER
         self._start_job = start_job
-        self._timeout_ms = max_ms
+        self._timeout_ms = timeout_ms
         self._job: BackgroundJob | None = None
         self.started_at = 0
         self._abort_reason: JobFailure | None = None
@@ -128,7 +128,7 @@ class JobRunner:
         self._on_done(self._abort_reason or outcome, now)
 
 
-STEPS_PER_SLICE = 4
+JOB_STEPS_PER_LOOP_ITERATION = 4
 """Steps per event-loop iteration. A snapshot step encodes and writes up to 1 MiB, which takes about 5 ms."""
 SLICE_PAUSE_MS = 1
 """Time between two slices, for everything else that the thread does."""
@@ -161,7 +161,7 @@ class SlicedJob:
     def poll(self) -> Outcome | None:
         if self._outcome is None and self._input is not None:
             try:
-                for _ in range(STEPS_PER_SLICE):
+                for _ in range(JOB_STEPS_PER_LOOP_ITERATION):
                     self._steps.send(self._input)
             except StopIteration as stop:
                 self._outcome = stop.value
@@ -181,7 +181,7 @@ PIPE_MESSAGE_MAX_BYTES = 2048
 
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGPIPE)
 """A terminal sends SIGINT to all processes, and the supervisor handles it. An orphaned child exits without SIGPIPE."""
-_DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGUSR2)
+_SIGNALS_RESET_TO_DEFAULT = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGUSR2)
 
 
 class ForkedJob:
@@ -301,7 +301,7 @@ def _prepare_child(name: bytes, parent_pid: int, pipes: tuple[int, int]) -> None
     set_process_name(name)
     signal.set_wakeup_fd(-1)
     faulthandler.disable()
-    for signum in _DEFAULT_SIGNALS:
+    for signum in _SIGNALS_RESET_TO_DEFAULT:
         signal.signal(signum, signal.SIG_DFL)
     for signum in _IGNORED_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)

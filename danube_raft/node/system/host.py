@@ -43,17 +43,17 @@ def available_memory(cgroup: Path) -> int | None:
     `cgroup` is the directory of the process's own cgroup.
     """
     available_kib = _read_counters(Path("/proc/meminfo")).get("MemAvailable")
-    free_bytes_per_limit = [] if available_kib is None else [1_024 * available_kib]
+    free_bytes_under_each_limit = [] if available_kib is None else [1_024 * available_kib]
     for directory in (cgroup, *cgroup.parents):
         # Without a limit, the file is missing or says "max".
         with suppress(OSError, ValueError):
             limit_bytes, used_bytes = (int((directory / name).read_text()) for name in ("memory.max", "memory.current"))
             # The kernel reclaims the page cache under memory pressure.
             memory_stat = _read_counters(directory / "memory.stat")
-            free_bytes_per_limit.append(
+            free_bytes_under_each_limit.append(
                 limit_bytes - used_bytes + memory_stat.get("inactive_file", 0) + memory_stat.get("active_file", 0)
             )
-    return min(free_bytes_per_limit, default=None)
+    return min(free_bytes_under_each_limit, default=None)
 
 
 def _current_cgroup() -> Path:
@@ -64,7 +64,7 @@ def _current_cgroup() -> Path:
     return CGROUP_ROOT
 
 
-def read_facts() -> HostDiagnostics:
+def read_host_diagnostics() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
     descriptor_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
@@ -84,8 +84,8 @@ def read_facts() -> HostDiagnostics:
 def cpu_times() -> tuple[int, int]:
     """Return this thread's CPU time and run-queue wait time, in ns; zeros if the kernel does not track them."""
     try:
-        run_ns, wait_ns, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
-        return int(run_ns), int(wait_ns)
+        on_cpu_ns, run_queue_wait_ns, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
+        return int(on_cpu_ns), int(run_queue_wait_ns)
     except (OSError, ValueError):
         return 0, 0
 
@@ -105,4 +105,4 @@ def peer_address(descriptor: int) -> tuple[str, int]:
 
 
 NO_HOST = Host()
-THIS_HOST = Host(read_facts, peer_address)
+THIS_HOST = Host(read_host_diagnostics, peer_address)

@@ -34,7 +34,7 @@ class StopRequest:
 
     def __init__(self, application_pipe: int | None = None) -> None:
         self.exit_code = 0
-        self._application_pipe = application_pipe
+        self._parent_app_pipe_fd = application_pipe
         self._application_pid = os.getppid()
         self._signal_reader, signal_writer = socket.socketpair()
         signal_writer.setblocking(False)
@@ -44,21 +44,21 @@ class StopRequest:
             signal.signal(signum, lambda _number, _frame: None)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             signal.signal(signal.SIGHUP, (lambda _number, _frame: None) if _has_terminal() else signal.SIG_IGN)
-        self._stop_reader, self._stop_writer = socket.socketpair()
-        self.descriptor = self._stop_reader.fileno()
+        self._stop_event_read_socket, self._stop_event_write_socket = socket.socketpair()
+        self.descriptor = self._stop_event_read_socket.fileno()
         threading.Thread(target=self._wait, name="danube-raft-stop", daemon=True).start()
 
     def _wait(self) -> None:
         log.info("stopping: %s", self._wait_for_stop_reason())
-        self._stop_writer.close()
+        self._stop_event_write_socket.close()
 
     def _wait_for_stop_reason(self) -> str:
         """Wait for a stop request and return its description."""
         poller = select.poll()
         poller.register(self._signal_reader, select.POLLIN)
-        if self._application_pipe is not None:
-            poller.register(self._application_pipe, select.POLLIN)
-        timeout_ms = None if self._application_pipe is None else PARENT_CHECK_INTERVAL_MS
+        if self._parent_app_pipe_fd is not None:
+            poller.register(self._parent_app_pipe_fd, select.POLLIN)
+        timeout_ms = None if self._parent_app_pipe_fd is None else PARENT_CHECK_INTERVAL_MS
         while True:
             ready_descriptors = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
             if self._signal_reader.fileno() in ready_descriptors:

@@ -30,12 +30,12 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.credentials import JOINING_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
+from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
 HANDSHAKE_TIMEOUT_MS = 3_000
 """A connection that has not completed the handshake within this time is closed."""
 LIBZMQ_MIN_VERSION = (4, 3, 5)
-LOG_INTERVAL_MS = 10_000
+REJECTION_LOG_INTERVAL_MS = 10_000
 
 SUCCESS = b"200"
 TEMPORARY_ERROR = b"300"
@@ -58,15 +58,18 @@ def check_libzmq() -> None:
         )
 
 
-def require_authentication(port_socket: zmq.Socket[bytes], keys: NodeKeys | None, key_label: str) -> None:
-    """Route each connection to `port_socket` through the authenticator. `key_label` selects the port's server key."""
+def require_authentication(port_socket: zmq.Socket[bytes], keys: NodeKeys | None, key_derivation_label: str) -> None:
+    """Route each connection to `port_socket` through the authenticator.
+
+    `key_derivation_label` selects the port's server key.
+    """
     port_socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
     port_socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
     if keys is not None:
         # Fail closed: reject all connections if there is no authenticator.
         port_socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         port_socket.curve_server = True
-        port_socket.curve_secretkey = derive_secret(keys.cluster[0].secret, key_label)
+        port_socket.curve_secretkey = derive_secret(keys.cluster[0].secret, key_derivation_label)
 
 
 def set_credentials(
@@ -76,7 +79,7 @@ def set_credentials(
 
     If the secret key `secret_key` is None, they show only possession of the cluster key.
     """
-    secret_key = secret_key or derive_secret(cluster_key.secret, JOINING_LABEL)
+    secret_key = secret_key or derive_secret(cluster_key.secret, JOINING_NODE_KEY_LABEL)
     socket.curve_secretkey, socket.curve_publickey = secret_key, public_key(secret_key).encode()
     socket.curve_serverkey = public_key(derive_secret(cluster_key.secret, key_label)).encode()
 
@@ -104,19 +107,20 @@ class ConnectionLimit:
     """Limits connections by counting the process's file descriptors.
 
     Counting is slow when there are many, so it is repeated only when the capacity found last time is used up, and at
-    most once per `RECOUNT_MS`. Temporarily closing the port is not an option: libzmq would also close its connections.
+    most once per `FD_RECOUNT_INTERVAL_MS`. Temporarily closing the port is not an option: libzmq would also close its
+    connections.
     """
 
-    RECOUNT_MS = 100
+    FD_RECOUNT_INTERVAL_MS = 100
 
     def __init__(self, max_descriptors: int) -> None:
         self._max_descriptors = max_descriptors or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._free_slots = self._recount_at = 0
+        self._free_slots = self._next_fd_recount_at = 0
 
     def try_reserve(self, now: int) -> bool:
         """Reserve capacity for one more connection. Returns False if there is none."""
-        if not self._free_slots and now >= self._recount_at:
-            self._recount_at = now + self.RECOUNT_MS
+        if not self._free_slots and now >= self._next_fd_recount_at:
+            self._next_fd_recount_at = now + self.FD_RECOUNT_INTERVAL_MS
             self._free_slots = max(self._max_descriptors - self._count_descriptors(), 0)
         if not self._free_slots:
             return False
@@ -175,8 +179,8 @@ class Authenticator:
     def _authenticate(self, public_key: str, address: str) -> bytes:
         now = monotonic_ms()
         if not self._is_known_key(public_key):
-            hint = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
-            self._record_rejection(address, f"its public key is unknown to this node{hint}", now)
+            startup_note = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
+            self._record_rejection(address, f"its public key is unknown to this node{startup_note}", now)
             return self._rejection_status
         if (
             self._connection_limit is None
@@ -188,12 +192,12 @@ class Authenticator:
         return TEMPORARY_ERROR
 
     def _record_rejection(self, address: str, reason: str, now: int) -> None:
-        """Count a rejection, and log a summary at most once per `LOG_INTERVAL_MS`."""
+        """Count a rejection, and log a summary at most once per `REJECTION_LOG_INTERVAL_MS`."""
         self._counters["connections_refused"] += 1
         self._unlogged_rejections += 1
         if now >= self._next_log_at:
             log.info("rejected %d connections, most recently from %s: %s", self._unlogged_rejections, address, reason)
-            self._unlogged_rejections, self._next_log_at = 0, now + LOG_INTERVAL_MS
+            self._unlogged_rejections, self._next_log_at = 0, now + REJECTION_LOG_INTERVAL_MS
 
     def send(self, messages: list[Any]) -> list[Any]:
         """Never called: `receive` sends the ZAP replies."""

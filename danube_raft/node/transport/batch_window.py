@@ -8,7 +8,7 @@ requests, so larger batches are faster.
 - A batch is sent when most of these clients have sent their next request.
 - Requests may be stuck, so the client count is capped below twice the size of the last batch. After a batch of one
   request, nothing waits.
-- The wait grows with the number of clients and with the CPU contention, up to `max_s`.
+- The wait grows with the number of clients and with the CPU contention, up to `max_wait_s`.
 - The wait is measured from the last batch, so the first request after an idle period is sent immediately.
 """
 
@@ -22,9 +22,9 @@ CPU_CONTENTION_THRESHOLD: Final = 0.3
 """Below this contention, batches do not wait."""
 WAIT_PER_CLIENT_S: Final = 0.004
 """The wait per additional client, which is multiplied by the contention in excess of `CPU_CONTENTION_THRESHOLD`."""
-AWAITED_CLIENT_SHARE: Final = 0.6
+CLIENT_FRACTION_TO_WAIT_FOR: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
-MEASURE_INTERVAL_S: Final = 0.1
+CPU_SAMPLE_INTERVAL_S: Final = 0.1
 
 CpuTimes = Callable[[], tuple[int, int]]
 """Returns this thread's CPU time and its run-queue wait time."""
@@ -33,21 +33,21 @@ CpuTimes = Callable[[], tuple[int, int]]
 class BatchWindow:
     """Decides how long the next batch waits, and for how many requests."""
 
-    def __init__(self, max_s: float, cpu_times: CpuTimes) -> None:
+    def __init__(self, max_wait_s: float, cpu_times: CpuTimes) -> None:
         self.target_size = 0
         """The number of requests at which the next batch is sent immediately."""
         self.closes_at = 0.0
         """The deadline for sending the next batch."""
-        self._max_wait_s = max_s
-        self._cpu_times = cpu_times
+        self._max_wait_s = max_wait_s
+        self._read_cpu_times = cpu_times
         self._client_count = 0
         self._cpu_contention = 0.0
         self._last_cpu_times = cpu_times()
         self._next_measurement_at = 0.0
 
-    def record_in_flight(self, in_flight: int) -> None:
+    def record_in_flight(self, in_flight_count: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
-        self._client_count = max(self._client_count, in_flight)
+        self._client_count = max(self._client_count, in_flight_count)
 
     def record_batch(self, batch_size: int, now: float) -> None:
         """Record that a batch of `batch_size` requests was sent, and open the window for the next batch."""
@@ -58,15 +58,15 @@ class BatchWindow:
                 self._max_wait_s,
                 WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD),
             )
-        self.target_size = math.ceil(AWAITED_CLIENT_SHARE * client_count) if wait_s > 0 else 0
+        self.target_size = math.ceil(CLIENT_FRACTION_TO_WAIT_FOR * client_count) if wait_s > 0 else 0
         self.closes_at = now + wait_s
 
     def _measure_cpu_contention(self, now: float) -> float:
         """Return the contention: the fraction of this thread's runnable time that it spent waiting for a CPU."""
         if now >= self._next_measurement_at:
-            self._next_measurement_at = now + MEASURE_INTERVAL_S
+            self._next_measurement_at = now + CPU_SAMPLE_INTERVAL_S
             last_run_ns, last_wait_ns = self._last_cpu_times
-            total_run_ns, total_wait_ns = self._last_cpu_times = self._cpu_times()
+            total_run_ns, total_wait_ns = self._last_cpu_times = self._read_cpu_times()
             run_ns, wait_ns = total_run_ns - last_run_ns, total_wait_ns - last_wait_ns
             self._cpu_contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
         return self._cpu_contention

@@ -32,14 +32,14 @@ from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _SEND_MORE_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE_FD_OPTION = int(zmq.SRCFD)
-CLIENT_FRAMES_MAX = 4
+FRAMES_PER_CLIENT_MESSAGE_MAX = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
 RECEIVE_QUEUE_MAX = 16
 """The receive queue length per connection, in messages of up to `client_frame_max_bytes`. More wait at the client."""
 KEEPALIVE_TIMEOUT_MS = 60_000
 """The port closes a connection when the client's host has been unreachable for this long, or the client has read
 nothing from a full queue for this long. Otherwise the connection would hold its file descriptor forever."""
-REBIND_AFTER_PAUSE_MS = 2_500
+REBIND_STALL_THRESHOLD_MS = 2_500
 """After a longer pause, 0.1.0 clients may have disconnected: they use ZeroMQ heartbeats with a 4 s timeout. The margin
 exists because two readings of the loop's clock may be 1.5 s apart without a pause."""
 UNBIND_TIMEOUT_S = 3.0
@@ -171,7 +171,7 @@ class ClientPort:
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
-        received_frames = read_frames(self.socket, CLIENT_FRAMES_MAX, has_keys=self._has_cluster_key)
+        received_frames = read_frames(self.socket, FRAMES_PER_CLIENT_MESSAGE_MAX, has_keys=self._has_cluster_key)
         if received_frames is None:
             self._queue_drained_at = monotonic_ms()
             return None
@@ -217,7 +217,7 @@ class ClientPort:
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
-        if min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_AFTER_PAUSE_MS:
+        if min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_STALL_THRESHOLD_MS:
             rebind(self.socket)
 
     def close(self) -> None:

@@ -26,7 +26,7 @@ DEFAULT_IO_THREAD_MASK = 1
 LOCAL_LINGER_MS = 500
 """How long a process waits to send its last message to the supervisor, which may be an error report."""
 CLOSE_TIMEOUT_S = 1.0
-LOCAL_RECONNECT_MS = 5
+LOCAL_RECONNECT_INTERVAL_MS = 5
 """A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
@@ -86,7 +86,7 @@ class LocalEdge:
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.set_hwm(0)
         self.socket.linger = linger_ms
-        self.socket.reconnect_ivl = LOCAL_RECONNECT_MS
+        self.socket.reconnect_ivl = LOCAL_RECONNECT_INTERVAL_MS
         self._boot_epoch = boot_epoch
         bind_or_connect(self.socket, address, bind)
 

@@ -149,13 +149,13 @@ class Loop:
             timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), POLL_TIMEOUT_MAX_MS)
             ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
             previous_now, now = now, self._clock()
-            was_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
+            was_process_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
             self._resume_if_paused(now - poll_started_at - timeout_ms)
-            if self._drain(ready_edges, now) or was_paused:
+            if self._drain(ready_edges, now) or was_process_paused:
                 # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
                 # TTL expire too early.
                 previous_now, now = now, self._clock()
-                if was_paused or now - previous_now > PAUSE_THRESHOLD_MS:
+                if was_process_paused or now - previous_now > PAUSE_THRESHOLD_MS:
                     self._drain_backlog(poller)
                     now = self._clock()
             self._finish_iteration(now)
@@ -215,7 +215,7 @@ class Loop:
 
         Each edge has one frame that had arrived by `now`. Returns whether any further frames were received.
         """
-        received_more = False
+        received_beyond_first_frame = False
         for edge in edges:
             endpoint = self._endpoints[edge]
             receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
@@ -231,12 +231,12 @@ class Loop:
                 messages = endpoint.receive()
                 if messages is None:
                     break
-                received_more = received_more or frame_count > 0
+                received_beyond_first_frame = received_beyond_first_frame or frame_count > 0
                 for message in messages:
                     receive(edge, message, now)
             else:
                 self._edges_to_recheck.add(edge)
-        return received_more
+        return received_beyond_first_frame
 
     def _receive_from_supervisor(self, edge: str, message: Any, now: int) -> None:
         if isinstance(message, Stop):

@@ -3,7 +3,8 @@
 It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
 logic. The requests of one event-loop iteration are sent in one frame, which on an overloaded host may wait for more
 (`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the
-node does not respond. A watch gets all of its frames, and `LOST_REPLY` after a lost connection so that it can restart.
+node does not respond. A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it
+can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
 which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
@@ -33,7 +34,7 @@ from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION, WireReply
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS, TIMEOUT_MS, VERSION, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.limits import (
@@ -48,7 +49,7 @@ from danube_raft.wire.watch_operations import WatchCreditOp
 ReplyCallback = Callable[[WireReply], None]
 
 _SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
-_CALLBACK_FIELD: Final = 0
+_CALLBACK_TUPLE_INDEX: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
 _REPLY_HEADER_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
@@ -64,12 +65,12 @@ SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
-KEEP_ALIVE_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
+WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
 REPLY_GRACE_MS = 1_000
 """The node responds by the deadline. A response that is this much later is considered lost."""
-RECONNECT_MS = 20
-LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
+RECONNECT_INTERVAL_MS = 20
+CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 
@@ -77,7 +78,7 @@ OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many re
 log = logging.getLogger("danube_raft.etcd")
 
 
-def _deliver(callback: ReplyCallback, reply: WireReply) -> None:
+def _invoke_reply_callback(callback: ReplyCallback, reply: WireReply) -> None:
     """Invoke a response callback. A failure for one client must not prevent the responses to others."""
     try:
         callback(reply)
@@ -119,14 +120,14 @@ def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireRepl
         reply = unpacker.unpack()
         start_offset, end_offset = end_offset, unpacker.tell()
         yield reply
-        if end_offset == body_length or reply[R_REQUEST_ID] not in watch_ids:
+        if end_offset == body_length or reply[REPLY_REQUEST_ID] not in watch_ids:
             continue
         id_offset = start_offset + _REPLY_HEADER_BYTES
         shared_prefix, shared_suffix = (
             body[start_offset:id_offset],
             body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : end_offset],
         )
-        prefix_fields, suffix_fields = reply[:R_REQUEST_ID], reply[R_STATUS:]
+        prefix_fields, suffix_fields = reply[:REPLY_REQUEST_ID], reply[REPLY_STATUS:]
         while body.startswith(shared_prefix, end_offset):
             id_offset = end_offset + _REPLY_HEADER_BYTES
             suffix_offset = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
@@ -150,7 +151,7 @@ class NodeLink:
     ) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
-        self.config, self._address, self._keys = config, address, keys
+        self.config, self._address, self._node_keys = config, address, keys
         self._primary_link = primary_link or self
         self._overflow_link: NodeLink | None = None
         """An overflow connection for the watches that exceed this connection's limit."""
@@ -161,7 +162,7 @@ class NodeLink:
         self._socket.rcvhwm, self._socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
         # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
         self._socket.immediate = True
-        self._socket.reconnect_ivl = RECONNECT_MS
+        self._socket.reconnect_ivl = RECONNECT_INTERVAL_MS
         self._monitor_socket = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         if keys is not None:
             set_credentials(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
@@ -171,18 +172,18 @@ class NodeLink:
         """By id: the callback for the response, when the response counts as lost, and the user."""
         self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
         """By ID: the callback for the watch's frames, and the user."""
-        self._keep_alive_at = 0.0
+        self._next_keep_alive_at = 0.0
         self._send_queues: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
         """By user and id: the packed requests of the next batch."""
         self._queued_bytes = 0
         self._is_send_blocked = False
         """Whether the socket has not taken all of the last batch."""
-        self._batch_size = 0
+        self._batch_request_count = 0
         """The number of requests in the next batch that expect a response."""
         self._long_poll_count = 0
         """The number of pending polls. Batches do not wait for their clients."""
         self._batch_window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
-        self._send_handle: asyncio.Handle | None = None
+        self._batch_send_timer: asyncio.Handle | None = None
         """Sends the next batch."""
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
@@ -190,7 +191,7 @@ class NodeLink:
         self._pack = codec.packer()
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
         self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
-        self._sweep_handle = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
+        self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
         # A ZeroMQ descriptor signals nothing until its socket has been found empty.
         self._handle_disconnects()
 
@@ -209,10 +210,10 @@ class NodeLink:
         request_id = next(self._request_ids)
         # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
         if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
-            self._loop.call_soon(_deliver, callback, OVERLOADED_REPLY)
+            self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
         if op in LONG_POLL_OPERATIONS:
-            callback = self._count_as_long_poll(callback)
+            callback = self._wrap_long_poll_callback(callback)
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
         self._pending_requests[request_id] = (
             callback,
@@ -221,15 +222,17 @@ class NodeLink:
         )
         self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
-        self._batch_size += 1
+        self._batch_request_count += 1
         if not self._is_send_scheduled:
-            if self._batch_size >= self._batch_window.target_size:
+            if self._batch_request_count >= self._batch_window.target_size:
                 self._send_soon()
-            elif self._send_handle is None:
-                self._send_handle = self._loop.call_later(self._batch_window.closes_at - monotonic(), self._send_batch)
+            elif self._batch_send_timer is None:
+                self._batch_send_timer = self._loop.call_later(
+                    self._batch_window.closes_at - monotonic(), self._send_batch
+                )
         return request_id
 
-    def _count_as_long_poll(self, callback: ReplyCallback) -> ReplyCallback:
+    def _wrap_long_poll_callback(self, callback: ReplyCallback) -> ReplyCallback:
         def on_reply(reply: WireReply) -> None:
             self._long_poll_count -= 1
             callback(reply)
@@ -238,12 +241,12 @@ class NodeLink:
         return on_reply
 
     def abandon(self, request_id: int) -> None:
-        """Stop waiting for the response to a request. Its callback receives `LOST_REPLY`."""
+        """Stop waiting for the response to a request. Its callback receives `CONNECTION_LOST_REPLY`."""
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
             callback, _, user = pending
             self._dequeue(user, request_id)
-            _deliver(callback, LOST_REPLY)
+            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
@@ -263,7 +266,7 @@ class NodeLink:
         link = self
         while len(link._watches) >= self.config.watches_per_connection_max:
             if link._overflow_link is None:
-                link._overflow_link = NodeLink(self.config, self._address, self._keys, self)
+                link._overflow_link = NodeLink(self.config, self._address, self._node_keys, self)
             link = link._overflow_link
         return link
 
@@ -280,7 +283,7 @@ class NodeLink:
     def _fail_watch(self, request_id: int) -> None:
         if request_id in self._watches:
             callback, _ = self._watches.pop(request_id)
-            _deliver(callback, LOST_REPLY)
+            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
 
     def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
@@ -299,9 +302,9 @@ class NodeLink:
             self._send_soon()
 
     def _send_soon(self) -> None:
-        if self._send_handle is not None:
-            self._send_handle.cancel()
-        self._send_handle, self._is_send_scheduled = self._loop.call_soon(self._send_batch), True
+        if self._batch_send_timer is not None:
+            self._batch_send_timer.cancel()
+        self._batch_send_timer, self._is_send_scheduled = self._loop.call_soon(self._send_batch), True
 
     # ---------------------------------------------------------------- the socket
 
@@ -309,10 +312,10 @@ class NodeLink:
         if self._socket.closed:
             return
         self._batch_window.record_in_flight(len(self._pending_requests) - self._long_poll_count)
-        if self._batch_size or not self._is_send_blocked:
+        if self._batch_request_count or not self._is_send_blocked:
             # The rest of a blocked batch is not a new batch.
-            self._batch_window.record_batch(self._batch_size, monotonic())
-        self._batch_size, self._send_handle, self._is_send_scheduled = 0, None, False
+            self._batch_window.record_batch(self._batch_request_count, monotonic())
+        self._batch_request_count, self._batch_send_timer, self._is_send_scheduled = 0, None, False
         if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
             self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
@@ -379,13 +382,13 @@ class NodeLink:
         primary_link = self._primary_link
         for reply in _decode_replies(body, self._watches):
             _, request_id, _, primary_link.cluster_id, primary_link.node_id, primary_link.term, revision = reply[
-                :R_RESULT
+                :REPLY_RESULT
             ]
             if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
                 primary_link.revision = revision
             pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
-                _deliver(pending[_CALLBACK_FIELD], reply)
+                _invoke_reply_callback(pending[_CALLBACK_TUPLE_INDEX], reply)
 
     # ---------------------------------------------------------------- an unresponsive node
 
@@ -397,9 +400,9 @@ class NodeLink:
             self._send_queues.clear()
             self._queued_bytes = 0
             for callback, _, _ in pending_requests.values():
-                _deliver(callback, LOST_REPLY)
+                _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
             for on_frame, _ in watches.values():
-                _deliver(on_frame, LOST_REPLY)
+                _invoke_reply_callback(on_frame, CONNECTION_LOST_REPLY)
 
     def _sweep_timeouts(self) -> None:
         now = monotonic()
@@ -407,18 +410,18 @@ class NodeLink:
             request_id for request_id, (_, deadline, _) in self._pending_requests.items() if deadline < now
         ]:
             self.abandon(request_id)
-        if now >= self._keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
-            self._keep_alive_at = now + KEEP_ALIVE_S
+        if now >= self._next_keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
+            self._next_keep_alive_at = now + WATCH_KEEP_ALIVE_INTERVAL_S
             for request_id, (_, user) in self._watches.items():
-                credit_op = WatchCreditOp(watch=request_id, credit_bytes=0)
-                self.send_one_way(user, credit_op.declaration.name, *credit_op.to_wire())
-        self._sweep_handle = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
+                keep_alive_op = WatchCreditOp(watch=request_id, credit_bytes=0)
+                self.send_one_way(user, keep_alive_op.declaration.name, *keep_alive_op.to_wire())
+        self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
 
     def close(self) -> None:
         """Close the connection, and those that were opened for more watches."""
         if self._overflow_link is not None:
             self._overflow_link.close()
-        self._sweep_handle.cancel()
+        self._timeout_sweep_timer.cancel()
         self._loop.remove_reader(int(self._socket.getsockopt(zmq.FD)))
         self._loop.remove_reader(int(self._monitor_socket.getsockopt(zmq.FD)))
         self._socket.disable_monitor()

@@ -19,7 +19,7 @@ from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, close_context, open_context
-from danube_raft.node.transport.peers import PEER_FRAMES_MAX, configure_reconnect, unpack_peer_message
+from danube_raft.node.transport.peers import FRAMES_PER_PEER_MESSAGE_MAX, configure_reconnect, unpack_peer_message
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
@@ -29,7 +29,7 @@ QUEUED_PROBES_MAX = 2
 CONNECTED_ADDRESSES_MAX = 32
 _ROUTING_ID_SEPARATOR = b"+"
 
-_connection_ids = itertools.count()
+_connection_id_counter = itertools.count()
 
 
 class ProbeSocket:
@@ -58,12 +58,12 @@ class ProbeSocket:
         self._counters = counters
         self._connections: dict[str, tuple[str, list[bytes]]] = {}
         """By address: the literal address that it last resolved to, and the routing IDs of the connections."""
-        self._unresolved_probes: dict[str, list[bytes]] = {}
+        self._probes_awaiting_dns: dict[str, list[bytes]] = {}
         """Probes for addresses that are still being resolved."""
 
     def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
-        received_frames = read_frames(self.socket, PEER_FRAMES_MAX)
+        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX)
         if received_frames is None:
             return None
         frames, public_key, last_frame = received_frames
@@ -72,7 +72,7 @@ class ProbeSocket:
         if frames[0].startswith(b"\0"):
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
             address, ip_address = frames[1].decode(), frames[2].decode()
-            for frame in self._unresolved_probes.pop(address, ()):
+            for frame in self._probes_awaiting_dns.pop(address, ()):
                 self._send_probe(address, ip_address, frame)
             return ()
         frames[0] = frames[0].partition(_ROUTING_ID_SEPARATOR)[0]
@@ -86,15 +86,15 @@ class ProbeSocket:
             frame = peer.pack(header, message)
             if is_ip_address(address):
                 self._send_probe(address, address, frame)
-            elif address in self._unresolved_probes:
-                self._unresolved_probes[address] = [*self._unresolved_probes[address], frame][-QUEUED_PROBES_MAX:]
+            elif address in self._probes_awaiting_dns:
+                self._probes_awaiting_dns[address] = [*self._probes_awaiting_dns[address], frame][-QUEUED_PROBES_MAX:]
             else:
                 try:
                     resolve_in_background(self._context, address, self.socket)
                 except (ValueError, RuntimeError):
                     self._counters[PEER_MESSAGES_UNSENT] += 1
                 else:
-                    self._unresolved_probes[address] = [frame]
+                    self._probes_awaiting_dns[address] = [frame]
         return []
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ class ProbeSocket:
         for cluster_key in self._cluster_keys or (None,):
             if cluster_key is not None:
                 set_credentials(self.socket, cluster_key, PEER_PORT_LABEL, None)
-            routing_ids.append(address.encode() + _ROUTING_ID_SEPARATOR + str(next(_connection_ids)).encode())
+            routing_ids.append(address.encode() + _ROUTING_ID_SEPARATOR + str(next(_connection_id_counter)).encode())
             self.socket.setsockopt(zmq.CONNECT_ROUTING_ID, routing_ids[-1])
             self.socket.connect(f"tcp://{ip_address}")
         self._connections[address] = ip_address, routing_ids

@@ -45,11 +45,11 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-SEND_QUEUE_MAX = 96
+SEND_QUEUE_MAX_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
 RECEIVE_QUEUE_MAX = 64
 """The receive queue length per connection. Further messages wait at the sender."""
-RECONNECT_MS = 20
+RECONNECT_INTERVAL_MS = 20
 RECONNECT_MAX_MS = 500
 CONNECT_TIMEOUT_MS = 2_000
 """If a host does not react for this long, the connection counts as refused."""
@@ -61,7 +61,7 @@ RESOLVE_INTERVAL_S = 10.0
 _BULK_MESSAGES = frozenset((peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch))
 
 
-_link_ids = itertools.count()
+_link_id_counter = itertools.count()
 """Each link has an inproc address for its events."""
 
 log = logging.getLogger("danube_raft.links")
@@ -81,7 +81,7 @@ class _Dealer:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
         self.socket.affinity = 1 << io_thread
         self.socket.linger = 0
-        self.socket.sndhwm = SEND_QUEUE_MAX
+        self.socket.sndhwm = SEND_QUEUE_MAX_MESSAGES
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
         self.socket.setsockopt(zmq.IMMEDIATE, 1)
         configure_reconnect(self.socket)
@@ -106,7 +106,7 @@ class _Dealer:
 
 def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
     """Configure the socket to reconnect with exponential backoff and to detect a vanished host."""
-    socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
+    socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
     enable_keepalive(socket, LINK_TIMEOUT_MS)
@@ -132,7 +132,7 @@ class _Link:
         self.bulk = _Dealer(context, io_thread, keys, secret_key)
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
         # events, but a PAIR could monitor only one link.
-        monitor_address = f"inproc://link-{next(_link_ids)}"
+        monitor_address = f"inproc://link-{next(_link_id_counter)}"
         self.control.socket.monitor(monitor_address, zmq.EVENT_CONNECT_RETRIED)
         monitor_socket.connect(monitor_address)
 
@@ -175,7 +175,7 @@ class PeerLinks:
 
     def __init__(self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None = None) -> None:
         self.socket = context.socket(zmq.PULL)
-        self._keys = keys
+        self._node_keys = keys
         self._context = context
         self._counters = counters
         self._links: dict[int, _Link] = {}
@@ -192,11 +192,11 @@ class PeerLinks:
         received_frames = read_frames(self.socket, 2)
         if received_frames is None:
             return None
-        (address_frame, result_frame), _, _ = received_frames
+        (address_frame, resolved_ip_frame), _, _ = received_frames
         address = address_frame.decode(errors="replace")
         if address in self._resolving_addresses:
             self._resolving_addresses.remove(address)
-            return self._connect_links(address, result_frame.decode())
+            return self._connect_links(address, resolved_ip_frame.decode())
         down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
         for link in down_links.values():
             self._resolve(link.address)
@@ -238,7 +238,9 @@ class PeerLinks:
                 self._links.pop(node_id).close()
         for node_id, address in addresses.items():
             if node_id not in self._links:
-                self._links[node_id] = _Link(self._context, address, self._choose_io_thread(), self.socket, self._keys)
+                self._links[node_id] = _Link(
+                    self._context, address, self._choose_io_thread(), self.socket, self._node_keys
+                )
                 if is_ip_address(address):
                     self._connect_links(address, address)
                 else:
@@ -297,7 +299,7 @@ class PeerLinks:
         return min(range(1, 1 + PEER_IO_THREAD_COUNT), key=lambda io_thread: link_counts[io_thread])
 
 
-PEER_FRAMES_MAX = 3
+FRAMES_PER_PEER_MESSAGE_MAX = 3
 REBIND_AFTER_PAUSE_MS = 3_500
 """After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
 KEEPALIVE_TIMEOUT_MS = 10_000
@@ -330,7 +332,7 @@ class PeerPort:
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
-        received_frames = read_frames(self.socket, PEER_FRAMES_MAX, has_keys=self._has_cluster_key)
+        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX, has_keys=self._has_cluster_key)
         return unpack_peer_message(received_frames, 1, self._counters)
 
     def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:

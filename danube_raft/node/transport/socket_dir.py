@@ -38,7 +38,7 @@ def choose_socket_dir(run_dir: Path) -> str:
     if _supports_sockets(run_dir):
         return str(run_dir)
     try:
-        return _temporary_dir()
+        return _create_private_temp_dir()
     except OSError as error:
         raise ConfigInvalid(
             f"the file system of {run_dir.absolute().parent} does not support Unix sockets, "
@@ -66,7 +66,7 @@ def _supports_sockets(directory: Path) -> bool:
 
 
 @functools.cache
-def _temporary_dir() -> str:
+def _create_private_temp_dir() -> str:
     """Create a private directory that is deleted when this process exits."""
     path = tempfile.mkdtemp(prefix="danube-raft-")
     atexit.register(shutil.rmtree, path, ignore_errors=True)

@@ -104,7 +104,7 @@ def test_benchmark_deletes_its_own_keys_and_preserves_others(run, mode):
         assert {key: record[1] for key, record in node.records.items()} == {"/topics/default/t0": b'"a user\'s"'}
 
 
-def test_runs_with_keep_option_reuse_the_same_keys(run_fake, node):
+def test_benchmark_runs_with_keep_option_reuse_the_same_keys(run_fake, node):
     for _ in range(2):
         assert run_bench(run_fake, "get", "--keep").code == 0
         assert sorted(node.records) == sorted(f"/danube-raft-bench/kept/t{number}" for number in range(20))
@@ -204,7 +204,7 @@ def test_every_watcher_receives_every_put(run):
         assert len(node.requests_for("watch")) == 5
 
 
-def test_watch_requests_of_one_connection_share_a_message():
+def test_watch_requests_of_one_connection_are_batched_in_one_message():
     """A socket queues only 1,000 messages, and `bench` treats a full queue as a lost connection."""
     with (
         BroadcastingNode() as node,
@@ -307,7 +307,7 @@ def test_invalid_options_are_rejected_before_any_request(run_fake, node, argumen
     assert not node.requests
 
 
-def test_max_value_size_matches_the_request_limit(run_fake, node):
+def test_largest_accepted_value_size_just_fits_the_request_size_limit(run_fake, node):
     accepted_size, rejected_size = MAX_REQUEST_BYTES - 200, MAX_REQUEST_BYTES
     while rejected_size - accepted_size > 1:
         size = (accepted_size + rejected_size) // 2

@@ -33,7 +33,7 @@ def cpu_seconds(node):
 
 
 @pytest.mark.process
-def test_node_cpu_time_is_bounded_by_process_cpu_time(run, tmp_path):
+def test_reported_node_cpu_time_is_positive_and_at_most_os_measurement(run, tmp_path):
     with RealNode(tmp_path / "node") as node:
         arguments = f"bench put --total {PUTS} --clients 20 --endpoints {node.endpoint} -o".split()
         cpu_before_s = cpu_seconds(node)

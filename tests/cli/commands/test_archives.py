@@ -94,7 +94,9 @@ def store_file(tmp_path):
 
 
 @pytest.mark.parametrize("kind", SUPPORTED)
-def test_compressed_snapshot_reads_like_the_plain_file(run, uncompressed_file, store_file, tmp_path, kind):
+def test_compressed_and_uncompressed_snapshots_give_identical_output(
+    run, uncompressed_file, store_file, tmp_path, kind
+):
     file = store_file(SUPPORTED[kind](uncompressed_file.read_bytes()))
     for command in (("snapshot", "status"), ("export", "--from")):
         result = run(*command, file)
@@ -125,7 +127,7 @@ def test_unsupported_archive_format_is_named_and_not_called_corrupt(run, store_f
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_tar_with_page_aligned_etcd_snapshot_is_detected_as_tar(run, store_file, tmp_path, pack):
+def test_tar_containing_etcd_snapshot_is_rejected_as_tar_archive(run, store_file, tmp_path, pack):
     result = run(
         "snapshot", "status", store_file(pack(make_tar(extract_real_file(tmp_path).read_bytes(), ["backups"])))
     )

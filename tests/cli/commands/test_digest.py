@@ -190,7 +190,7 @@ def test_digest_succeeds_during_an_automatic_digest(run_digest, make_timed_store
         assert store.now - started_at < 3 * max(hash_s) + 2
 
 
-def test_skipped_digest_request_uses_result_of_concurrent_digest(run_digest, make_timed_store):
+def test_digest_command_uses_result_of_concurrently_started_digest(run_digest, make_timed_store):
     store = make_timed_store(3, 3, 3)
 
     def start_competing_digest():
@@ -212,7 +212,7 @@ def test_later_digest_does_not_hide_an_earlier_hash_mismatch(run_digest, make_ti
 
 
 @pytest.mark.parametrize(("busy_s", "digests"), [(0, 1), (0.5, 2)])
-def test_digest_is_retried_for_busy_but_not_for_down_member(run_digest, make_timed_store, busy_s, digests):
+def test_digest_is_retried_if_member_is_busy_but_not_if_unreachable(run_digest, make_timed_store, busy_s, digests):
     store = make_timed_store(1, 1, 1_000)
     store.jobs[2][0] = busy_s
     store.rows[2]["reachable"] = False

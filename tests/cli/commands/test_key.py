@@ -66,7 +66,7 @@ def test_key_new_never_overwrites_a_file(run, directory, name):
     assert [path.read_text() for path in directory.iterdir()] == ["precious"]
 
 
-def test_key_next_and_switch_rotate_the_cluster_key(run, key_dir):
+def test_key_next_then_key_switch_commands_rotate_the_cluster_key(run, key_dir):
     path = key_dir / "cluster.key"
     path.chmod(0o640)
     path.write_text(f"# production\n{path.read_text()}")

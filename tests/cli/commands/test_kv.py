@@ -38,7 +38,7 @@ def assert_usage_error(result, text):
         ("\ufeff5", b"5"),
     ],
 )
-def test_put_stores_json_or_falls_back_to_json_string(run_fake, node, text, stored_bytes):
+def test_put_stores_valid_json_as_is_and_other_text_as_json_string(run_fake, node, text, stored_bytes):
     assert run_fake("put", "/k", text) == (0, "OK\n", "")
     assert node.records["/k"][1] == stored_bytes
 
@@ -209,7 +209,7 @@ def test_get_count_prints_only_the_number(run_fake):
     assert_usage_error(run_fake("get", "/t/", "--count"), "--prefix")
 
 
-def test_ls_lists_children_and_skips_their_descendants(run_fake, node, monkeypatch):
+def test_ls_lists_only_direct_children_of_prefix(run_fake, node, monkeypatch):
     nested_keys = [f"/t/a/{number}" for number in range(50)]
     for key in ("/t", "/t/a", "/t/a-b", *nested_keys, "/t/b", "/t0", "plain", "x/y"):
         node.records[key] = (key, b"1", 1, 1, 1, 0, 0)

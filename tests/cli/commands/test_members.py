@@ -16,7 +16,7 @@ def fast_change_polling(monkeypatch):
     monkeypatch.setattr(operation, "MEMBER_CHANGE_POLL_INTERVAL_MS", 1)
 
 
-def test_members_table_starts_with_raft_address(run_fake):
+def test_first_column_of_members_table_is_raft_address(run_fake):
     result = run_fake("members")
     header, row = result.out.splitlines()
     assert header.startswith("RAFT ADDR   NODE ID")
@@ -84,7 +84,7 @@ WAITS = [
 ]
 
 
-def test_membership_change_prints_each_new_wait_reason_to_stderr(run_fake, node):
+def test_pending_membership_change_prints_progress_updates_to_stderr(run_fake, node):
     node.member_change_waits.extend(WAITS)
     result = run_fake("members", "add", "h:1")
     assert result.out == "host3:7650 (node 3) is a voter now\n"

@@ -15,7 +15,7 @@ from snapshot_store import flip_bit
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import REVISION_AND_ID_BUMP
+from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.recover import create_cluster, read_data_dir
 from danube_raft.offline.saved_snapshot import load_native, read_configuration
@@ -73,7 +73,7 @@ def read_identity(path):
 def assert_state(machine, expected):
     """Assert that the keys are equal and that the revision has advanced by STEP."""
     assert machine.history.records == expected.history.records
-    assert machine.revision == machine.history.compaction_revision == expected.revision + REVISION_AND_ID_BUMP
+    assert machine.revision == machine.history.compaction_revision == expected.revision + REVISION_AND_ID_INCREMENT
     assert machine.applied_index == expected.applied_index
 
 
@@ -199,7 +199,7 @@ def test_recover_from_backup_creates_single_node_cluster(run, backup, tmp_path):
     machine = load_verified_state(path)
     # The rise from level 1 takes one revision, because it writes the store's own records.
     assert (old_state.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
-    assert machine.revision == old_state.revision + REVISION_AND_ID_BUMP + 1
+    assert machine.revision == old_state.revision + REVISION_AND_ID_INCREMENT + 1
     new_identity = read_identity(path)
     assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
     with closing(InspectedLog(path / "log")) as log:
@@ -322,7 +322,7 @@ def startup_node_id(path):
         return 0
 
 
-def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
+def test_recover_suggests_chown_only_when_run_as_root(run, backup, tmp_path):
     result = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
     assert (f"`chown -R USER {tmp_path / 'data'}`" in result.out) == (os.geteuid() == 0)
 

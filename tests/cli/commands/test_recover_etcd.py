@@ -4,7 +4,7 @@ import pytest
 from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from kv_driver import Driver
 
-from danube_raft.kv.relocation import REVISION_AND_ID_BUMP
+from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
 from danube_raft.offline.saved_snapshot import load_native
 
 
@@ -29,9 +29,9 @@ def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
 
 @pytest.mark.parametrize(
     ("options", "revisions"),
-    [((), (4, 11)), (("--bump-revision",), (11 + REVISION_AND_ID_BUMP, 11 + REVISION_AND_ID_BUMP))],
+    [((), (4, 11)), (("--bump-revision",), (11 + REVISION_AND_ID_INCREMENT, 11 + REVISION_AND_ID_INCREMENT))],
 )
-def test_recover_keeps_etcd_revisions_unless_bumped(recover, tmp_path, options, revisions):
+def test_recover_keeps_etcd_revisions_unless_bump_revision_is_given(recover, tmp_path, options, revisions):
     assert recover(extract_real_file(tmp_path), *options).code == 0
     history = load_recovered_state(tmp_path).history
     assert (history.compaction_revision, history.revision) == revisions
@@ -63,6 +63,6 @@ def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_e
     file = write_snapshot_file(tmp_path, driver.machine)
     assert recover(EditableFile(file).save() if through_etcd else file).code == 0
     machine = load_recovered_state(tmp_path)
-    assert int(machine.history.records["/counters/ids"][1]) == 50 + REVISION_AND_ID_BUMP
-    assert machine.leases.next_id == 2 + REVISION_AND_ID_BUMP
-    assert machine.revision == (3 if through_etcd else 2 + REVISION_AND_ID_BUMP)
+    assert int(machine.history.records["/counters/ids"][1]) == 50 + REVISION_AND_ID_INCREMENT
+    assert machine.leases.next_id == 2 + REVISION_AND_ID_INCREMENT
+    assert machine.revision == (3 if through_etcd else 2 + REVISION_AND_ID_INCREMENT)

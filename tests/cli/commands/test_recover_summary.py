@@ -75,7 +75,7 @@ def test_snapshot_timestamp_comes_from_file_content_not_mtime(run, recover, tmp_
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_snapshots_of_old_releases_report_lower_bound_of_timestamp(run, release):
+def test_status_of_legacy_snapshot_shows_earliest_possible_creation_time(run, release):
     file = max((RELEASES / release / "node" / "snapshots").iterdir())
     newest_ms = max(record[CREATED_AT_MS] for record in load_native(file)[1].history.records.values())
     status = run("snapshot", "status", str(file), "-o", "json").json
@@ -83,7 +83,7 @@ def test_snapshots_of_old_releases_report_lower_bound_of_timestamp(run, release)
     assert status["not_before"] == time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(newest_ms // 1000))
 
 
-def test_recover_shows_lower_bound_of_timestamp_if_log_ends_in_noop(run, tmp_path, monkeypatch):
+def test_recover_shows_last_write_time_as_lower_bound_if_log_ends_in_noop(run, tmp_path, monkeypatch):
     *entries, write, last = data_dirs.sample_entries()
     noop = last._replace(kind=KIND_NOOP, wall_ms=0, origin=NO_ORIGIN, payload=b"")
     log = [*entries, write._replace(wall_ms=1_700_000_001_000), noop]
@@ -127,7 +127,7 @@ def test_recover_lists_etcd_users(recover, tmp_path):
     assert {"users: 3", "roles: 1", "etcd auth enabled: yes"} <= set(recover(extract_real_file(tmp_path)))
 
 
-def test_recover_prints_no_credentials_warning_if_state_has_no_users(recover, tmp_path):
+def test_recover_omits_credentials_warning_if_backup_has_no_users(recover, tmp_path):
     lines = recover(save_snapshot(tmp_path, state_with_update()))
     assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
     assert not any(line.startswith("warning") for line in lines)

@@ -185,7 +185,7 @@ def test_save_warns_about_and_skips_node_with_bad_snapshot(run, tmp_path, failur
     assert failures == []
 
 
-def test_full_local_disk_does_not_try_the_next_endpoint(run, tmp_path, failures):
+def test_snapshot_save_does_not_fail_over_if_local_disk_is_full(run, tmp_path, failures):
     failures += [NoLeader("never asked"), DiskFull("no room for it")]
     endpoints = ("--endpoints", "127.0.0.1:1,127.0.0.1:2")
     assert run("snapshot", "save", str(tmp_path / "out"), *endpoints).code == DiskFull.exit_code

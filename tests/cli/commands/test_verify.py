@@ -173,7 +173,7 @@ def test_log_database_with_missing_files_is_corrupt(run, data):
     assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
 
 
-def test_snapshots_without_log_are_corrupt(run, data):
+def test_verify_reports_corruption_if_log_directory_is_missing(run, data):
     shutil.rmtree(data / "log")
     assert verify_parts(run, data, 11)["log"][0] == "Corrupt"
     shutil.rmtree(data / "snapshots")
@@ -261,7 +261,7 @@ def test_snapshot_of_another_cluster_is_corrupt(run, data):
     assert [state for part, (state, _) in parts.items() if part.startswith("snapshots/")] == ["Corrupt"] * 2
 
 
-def test_leftover_files_are_listed_but_not_corrupt(run, data):
+def test_verify_lists_leftover_files_without_reporting_corruption(run, data):
     (data / "snapshots" / "x.snap.tmp").write_bytes(b"")
     (data / "snapshots" / "notes").write_bytes(b"")
     parts = verify_parts(run, data, 0)

@@ -13,7 +13,14 @@ from real_node import embedded_node, until
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
-from danube_raft_cli.diagnostics.survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED, Survey, Surveyor
+from danube_raft_cli.diagnostics.survey import (
+    CONNECTION_REFUSED,
+    DNS_LOOKUP_FAILED,
+    PORT_OPEN,
+    UNREACHABLE,
+    Survey,
+    Surveyor,
+)
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +132,7 @@ def test_each_fault_yields_one_finding_with_node_and_advice(healthy_survey, part
     assert finding.step
 
 
-def test_quorum_check_escalates_as_voters_fail(healthy_survey):
+def test_quorum_finding_severity_rises_as_more_voters_fail(healthy_survey):
     findings = []
     for node in healthy_survey.nodes[1:]:
         node.status, node.diagnostics, node.client_port_probe, node.member["reachable"] = (
@@ -154,7 +161,7 @@ def test_doctor_warns_of_learner_not_promoted_within_an_hour(healthy_survey, age
     ] * count
 
 
-def test_election_cause_comes_from_the_previous_leader(healthy_survey):
+def test_doctor_uses_election_cause_reported_by_previous_leader(healthy_survey):
     healthy_survey.nodes[0].diagnostics["elections"] = [
         (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
     ]
@@ -245,7 +252,7 @@ def assert_no_destructive_advice(survey):
         assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {finding.step}"), finding
 
 
-@pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, UNRESOLVED])
+@pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED])
 @pytest.mark.parametrize("silent_indexes", [(1, 2), (0, 1)], ids=["followers", "leader"])
 def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, probe_result, silent_indexes):
     for index in silent_indexes:
@@ -267,7 +274,7 @@ def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, prob
         (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
-def test_quorum_loss_is_listed_first_and_certain_only_if_voters_are_down(
+def test_doctor_lists_quorum_loss_first_and_confirms_it_only_if_voters_are_down(
     healthy_survey, probe_result, raft_port, expected_suffix
 ):
     healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
@@ -279,7 +286,7 @@ def test_quorum_loss_is_listed_first_and_certain_only_if_voters_are_down(
     assert_no_destructive_advice(healthy_survey)
 
 
-def test_follower_with_leader_rules_out_quorum_loss(healthy_survey):
+def test_quorum_loss_is_not_reported_if_a_follower_still_has_a_leader(healthy_survey):
     for node in healthy_survey.nodes[:2]:
         make_unresponsive(node, UNREACHABLE)
     (finding,) = [finding for finding in problems_and_warnings(healthy_survey) if finding.check == "majority"]
@@ -287,7 +294,7 @@ def test_follower_with_leader_rules_out_quorum_loss(healthy_survey):
     assert finding.text.endswith("host1:7750 is the leader")
 
 
-def test_responding_voters_without_leader_are_a_problem(healthy_survey):
+def test_doctor_reports_problem_if_all_voters_respond_but_none_is_leader(healthy_survey):
     for node in healthy_survey.nodes:
         node.status |= {"role": "candidate", "leader_id": 0}
     assert (
@@ -338,7 +345,7 @@ def test_just_exited_member_is_reported_as_down_not_as_misconfigured(healthy_sur
     assert finding.text.endswith("its client port and its Raft port refuse connections")
 
 
-def test_doctor_warns_of_lost_acknowledged_entries_for_a_day(healthy_survey):
+def test_doctor_warns_of_acknowledged_entries_lost_in_last_24_hours(healthy_survey):
     healthy_survey.nodes[0].diagnostics["lost_acks"] = [(90_000_000, 2, 5), (9_000, 3, 7), (2_000, 3, 9)]
     (finding,) = problems_and_warnings(healthy_survey)
     assert (finding.check, finding.level) == ("data loss", "warning")

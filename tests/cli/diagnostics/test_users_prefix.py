@@ -7,7 +7,7 @@ from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
 
 
-def test_doctor_advises_disabling_user_copies_if_prefix_has_other_keys(tmp_path, run):
+def test_doctor_advises_disabling_user_copies_if_app_keys_share_users_prefix(tmp_path, run):
     with embedded_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
 
         def advice():

@@ -94,27 +94,27 @@ def test_import_from_the_same_cluster_is_rejected(run, etcd):
     assert (result.code, "this cluster itself" in result.err) == (1, True)
 
 
-def test_lease_lost_in_target_is_copied_again(import_parts, etcd):
+def test_import_recopies_lease_revoked_in_destination_cluster(import_parts, etcd):
     source, target_store, copy = import_parts
     source_store = etcd[1]
     lease = source_store.lease_grant(60_000, lease=1 << 59)
     source_store.put("/ih/leased", b"etcd", lease=lease)
     with closing(live_import.EtcdFollower(source, copy)) as follower:
-        follower.complete_copy()
+        follower.catch_up_and_verify()
         target_store.lease_revoke(lease)
-        follower.complete_copy()
+        follower.catch_up_and_verify()
     assert (target_store.get("/ih/leased").raw, target_store.get("/ih/leased").lease) == (b"etcd", lease)
     source_store.lease_revoke(lease)
 
 
-def test_key_deleted_in_target_fails_import_and_stays_deleted(import_parts, etcd):
+def test_import_fails_if_copied_key_is_deleted_in_destination_cluster(import_parts, etcd):
     source, target_store, copy = import_parts
     etcd[1].put("/ih/deleted", b"etcd")
     with closing(live_import.EtcdFollower(source, copy)) as follower:
-        follower.complete_copy()
+        follower.catch_up_and_verify()
         target_store.delete("/ih/deleted")
         with pytest.raises(EtcdRequestError, match="another client changed copied keys"):
-            follower.complete_copy()
+            follower.catch_up_and_verify()
     assert target_store.get("/ih/deleted") is None
     etcd[1].delete("/ih/deleted")
 
@@ -158,7 +158,7 @@ def test_import_deletes_copied_key_if_target_rejects_its_new_value(import_parts,
 def test_stalled_etcd_watch_raises_error_and_stops_its_thread(import_parts, etcd, monkeypatch):
     source, _, copy = import_parts
     follower = live_import.EtcdFollower(source, copy)
-    follower.complete_copy()
+    follower.catch_up_and_verify()
     follower.close()
     monkeypatch.setattr(live_import, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(live_import, "STALL_TIMEOUT_S", 0.05)

@@ -4,7 +4,7 @@ import base64
 import json
 
 from danube_raft import MetadataStore
-from danube_raft_cli.migrate.revision_order import KeyChange, recreate_in_order, split_into_batches
+from danube_raft_cli.migrate.revision_order import KeyChange, plan_order_preserving_writes, split_into_batches
 
 QUEUE_ITEM = b"/order/queue/17000000000000000%02d"
 
@@ -14,7 +14,7 @@ def test_unleased_keys_and_keys_of_one_lease_share_a_transaction():
     assert [len(batch) for batch in split_into_batches(changes)] == [128, 128]
 
 
-def test_lock_waiters_and_recreated_keys_start_a_new_transaction():
+def test_import_batch_is_split_before_lock_waiter_or_recreated_key():
     holder, waiter, deletion = (
         KeyChange(b"job/20", b"", 0x20),
         KeyChange(b"job/10", b"", 0x10),
@@ -24,7 +24,9 @@ def test_lock_waiters_and_recreated_keys_start_a_new_transaction():
 
 
 def test_lock_waiters_are_deleted_before_the_lock_holder():
-    changes = recreate_in_order([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
+    changes = plan_order_preserving_writes(
+        [KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)]
+    )
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 

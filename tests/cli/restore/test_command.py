@@ -17,7 +17,7 @@ from real_node import embedded_node
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
-from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
@@ -86,7 +86,7 @@ def modify_keys(store, prefix):
     return original_state
 
 
-def test_restore_writes_ordinary_revisions_that_a_watch_receives(run_live, store, prefix, set_stdin, checkpoints):
+def test_restore_creates_new_revisions_that_watchers_receive(run_live, store, prefix, set_stdin, checkpoints):
     revision, original_state = modify_keys(store, prefix)
     store.put(prefix[:-1] + "-neighbour", b"stays")
     set_stdin(b"Yes\r\n")
@@ -135,7 +135,7 @@ def test_only_missing_and_exact_options_narrow_the_restore(run_live, store, pref
     assert [store.get(prefix + name).raw for name in ("changed", "changed2")] == [b"changed", b"longer"]
 
 
-def test_key_changed_after_the_preview_is_kept(run_live, store, prefix, monkeypatch):
+def test_restore_does_not_overwrite_key_changed_after_preview(run_live, store, prefix, monkeypatch):
     revision, original_state = modify_keys(store, prefix)
     newer_keys = [prefix + name for name in ("changed", "gone", "new")]
     monkeypatch.setattr(procedure, "_confirm", lambda: [store.put(key, b"newer") for key in newer_keys])
@@ -205,7 +205,7 @@ def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, s
     assert result.out.endswith("restored: 1 created, 0 changed, 0 deleted, 1 skipped\n")
 
 
-def test_preview_warns_of_no_undo_if_writes_exceed_history_max_bytes(run, tmp_path):
+def test_dry_run_warns_restore_is_irreversible_if_it_exceeds_history_limit(run, tmp_path):
     with embedded_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
         store.put("/a", "x" * 5_000)
         backup = str(tmp_path / "backup.snap")
@@ -215,7 +215,7 @@ def test_preview_warns_of_no_undo_if_writes_exceed_history_max_bytes(run, tmp_pa
     assert result.json["undo_limits"] == ["history"]
 
 
-def test_restore_keeps_key_whose_value_in_etcd_backup_is_oversized(run_live, store, prefix, tmp_path, monkeypatch):
+def test_restore_skips_key_with_oversized_value_in_etcd_backup(run_live, store, prefix, tmp_path, monkeypatch):
     monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
     file = etcd_files.EditableFile(etcd_files.extract_real_file(tmp_path))
     file.put(prefix.encode() + b"large", bytes(10_001))
@@ -376,7 +376,7 @@ def test_backup_restores_keys_and_counters_in_another_cluster(run_live, store, p
 def test_etcd_snapshot_can_be_restored_and_exported(run, other_node, tmp_path):
     endpoint, store = other_node
     file = etcd_files.extract_real_file(tmp_path)
-    records = load_any(file).machine.history.records.values()
+    records = load_native_or_etcd_snapshot(file).machine.history.records.values()
     dump = run("export", "--from", str(file)).json
     assert {base64.b64decode(each["key"]): base64.b64decode(each["value"]) for each in dump["kvs"]} == {
         key_bytes(key): value for key, value, *_ in records

@@ -310,7 +310,7 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_restore_history_and_export_match_the_model(run, tmp_path, monkeypatch, seed):
+def test_restore_history_and_export_commands_match_reference_model(run, tmp_path, monkeypatch, seed):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     scenario = Scenario(seed, run, tmp_path, monkeypatch)
     with scenario.resources:

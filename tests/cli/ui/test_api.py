@@ -102,7 +102,7 @@ def test_handler_error_is_printed_unless_server_is_closed(api, capsys, is_closed
     assert ("RuntimeError" in capsys.readouterr().err) is not is_closed
 
 
-def test_write_requires_post_with_valid_json(server, store):
+def test_ui_write_requires_http_post_with_valid_json(server, store):
     change = json.dumps({"key": "/ui/a", "value": "1"})
     assert fetch(server.address + "put?key=/ui/a&value=1")[0] == 404
     assert fetch(server.address + "put", change, **{"Content-Type": "text/plain"})[0] == 400
@@ -232,7 +232,7 @@ def test_search_scans_only_readable_ranges_once_each(api, store, monkeypatch):
     assert sum(page["scanned"] for page in pages) == len(results)
 
 
-def test_deleted_key_is_listed_and_restored_unless_changed(api, store):
+def test_ui_lists_deleted_key_and_restores_it_unless_recreated(api, store):
     key = b"/ui/\xffgone"
     name = {"key_id": key.hex()}
     long_value = b"x" * 100_000
@@ -288,7 +288,7 @@ def test_restore_keeps_live_lease_and_rejects_expired_lease(api, store):
     assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", 0)
 
 
-def test_restore_rejects_a_key_of_another_live_lease(api, store):
+def test_restore_rejects_key_now_attached_to_different_live_lease(api, store):
     old_leader, new_leader = store.lease_grant(60_000), store.lease_grant(60_000)
     old_revision = store.put("/ui/leader", b"a", lease=old_leader).revision
     revision = store.put("/ui/leader", b"b", lease=new_leader).revision
@@ -316,7 +316,7 @@ def test_restore_does_not_decrease_a_counter(api, store):
     assert store.allocate_monotonic_id("ui") == last_id + 1
 
 
-def test_quorum_loss_is_the_first_finding(api, monkeypatch):
+def test_cluster_health_checks_list_quorum_loss_first(api, monkeypatch):
     results = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
     monkeypatch.setattr(api_module, "run_checks", lambda _: [CheckResult(*each, "", "") for each in results])
     assert [each["check"] for each in api.cluster({})["checks"]] == ["majority", "nodes", "disk", "space"]

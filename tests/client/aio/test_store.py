@@ -119,7 +119,7 @@ async def test_wait_for_write_permit_counts_toward_request_deadline(node, monkey
         assert (await store.put("/a", 3)).version >= 1
 
 
-async def test_queued_request_sends_remaining_timeout(node, monkeypatch):
+async def test_queued_request_deducts_queue_time_from_timeout_sent_to_node(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
     node.script.append(HOLD)
     async with AsyncMetadataStore(node.endpoint, timeout_ms=20_000) as store:
@@ -458,7 +458,7 @@ async def test_malformed_reply_raises_nothing_in_event_loop(node, monkeypatch):
     assert loop_errors == []
 
 
-async def test_sent_write_is_uncertain_at_socket_limit(node, monkeypatch):
+async def test_sent_write_raises_uncertain_if_retry_cannot_open_socket(node, monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
     node.script += [DROP] * 9
 
@@ -477,7 +477,7 @@ async def test_sent_write_is_uncertain_at_socket_limit(node, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
-async def test_large_writes_take_more_permits_and_keep_order(node, monkeypatch):
+async def test_large_writes_take_more_semaphore_permits_and_are_sent_in_order(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
         node.script += [HOLD] * 2

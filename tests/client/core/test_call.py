@@ -80,7 +80,7 @@ def test_timeout_fails_over_with_same_serial():
     assert len({request[wire.REQUEST_ID] for _, request in driver.attempts}) == 3
 
 
-def test_lock_attempt_timeout_is_capped_at_node_limit():
+def test_lock_attempt_timeout_is_capped_at_max_request_duration():
     driver = CallDriver("lock", "/l", 1, 3_600_000)
     driver.send()
     assert driver.call.wait_until == ATTEMPT_TIMEOUT_MS + MAX_REQUEST_DURATION_MS
@@ -132,23 +132,23 @@ def test_writes_start_only_within_serial_window():
     session = ClientSession()
     assert session.begin_write() == 1
     for serial in range(2, SESSION_SERIAL_WINDOW + 1):
-        assert session.can_write
+        assert session.has_free_serial
         assert session.begin_write() == serial
         assert session.end_write(serial) == 0
-    assert not session.can_write
+    assert not session.has_free_serial
     with pytest.raises(AssertionError):
         session.begin_write()
     assert session.end_write(1) == SESSION_SERIAL_WINDOW
     assert session.begin_write() == session.low_water == SESSION_SERIAL_WINDOW + 1
 
 
-def test_completing_oldest_write_frees_serials_of_completed_writes():
+def test_write_serials_are_freed_only_when_all_older_writes_complete():
     session = ClientSession()
     assert [session.begin_write() for _ in range(6)] == [1, 2, 3, 4, 5, 6]
     assert [session.end_write(serial) for serial in (2, 3, 5, 1, 6, 4)] == [0, 0, 0, 3, 0, 3]
 
 
-def test_reads_carry_no_serial_and_keep_low_water_mark():
+def test_reads_send_no_deduplication_fields_and_consume_no_serial():
     session = ClientSession(client_id=5)
     read = CallDriver("get", "/k", session=session).send()
     assert read[wire.CLIENT_ID : wire.LOW_WATER + 1] == (None, None, None)
@@ -371,16 +371,16 @@ def test_down_endpoint_is_probed_by_one_request_with_backoff():
     endpoints.mark_down(0, 0.0)
     now, backoffs = 0.0, []
     for _ in range(6):
-        assert endpoints.next_available(0, now) is None
+        assert endpoints.next_available_index(0, now) is None
         backoffs.append(endpoints.retry_at - now)
         now = endpoints.retry_at
-        assert endpoints.next_available(0, now) == 0
+        assert endpoints.next_available_index(0, now) == 0
     assert backoffs == [RETRY_BACKOFF_MIN_MS, 40, 80, 160, RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MAX_MS]
     endpoints.mark_up(0)
-    assert [endpoints.next_available(0, now) for _ in range(3)] == [0, 0, 0]
+    assert [endpoints.next_available_index(0, now) for _ in range(3)] == [0, 0, 0]
 
 
-def test_single_attempt_gets_full_timeout_and_no_retry():
+def test_single_attempt_call_uses_full_timeout_and_is_not_retried():
     driver = CallDriver("get", "/k", addresses="a:1", timeout_ms=3_000, single_attempt=True)
     assert driver.send()[wire.TIMEOUT_MS] == driver.call.wait_until == 3_000
     driver.call.on_unreachable("a:1", driver.now)
@@ -422,7 +422,7 @@ def test_read_reply_advances_session_token():
     assert driver.session.token == (9, 12)
 
 
-def test_lock_retry_carries_revision_from_rejection():
+def test_lock_retry_sends_revision_of_error_reply_as_min_revision():
     session = ClientSession()
     session.observe(9, 10)
     driver = CallDriver("lock", "/l", 1, 0, session=session)
@@ -431,7 +431,7 @@ def test_lock_retry_carries_revision_from_rejection():
     assert driver.send()[wire.MIN_REVISION] == (9, 15)
 
 
-def test_cluster_id_mismatch_resets_cluster_selection():
+def test_cluster_id_mismatch_makes_client_rediscover_cluster():
     session = ClientSession()
     session.observe(9, 10)
     driver = CallDriver("get", "/k", session=session)
@@ -469,7 +469,7 @@ def test_write_in_flight_is_not_retried_in_other_cluster():
         read.call.next_attempt(write.now)
 
 
-def test_fatal_error_tries_each_endpoint_once():
+def test_fatal_node_error_is_raised_after_trying_each_endpoint_once():
     driver = CallDriver("get", "/k", addresses="a:1,b:2")
     driver.reject(driver.send(), errors.Corrupt("the odd replica"))
     request = driver.send()
@@ -524,7 +524,7 @@ def test_requests_with_short_timeout_rotate_past_unreachable_hosts():
         endpoints.mark_down(endpoints.addresses.index(address), attempt.connect_deadline)
 
 
-def test_attempt_carries_remaining_timeout():
+def test_each_attempt_sends_remaining_timeout_to_node():
     """A write carries slightly less, so that the client can still learn that it was not applied."""
     driver = CallDriver(timeout_ms=3_000)
     assert driver.send()[wire.TIMEOUT_MS] == 2_950
@@ -614,7 +614,7 @@ def route_request(endpoints, op, now, is_idle=True):
     return endpoints.addresses.index(attempt.endpoint)
 
 
-def test_idle_client_writes_to_leader_and_reads_preferred_node():
+def test_idle_client_routes_writes_to_leader_and_reads_to_preferred_node():
     """A read right after the write goes to the leader, too: the other nodes may not have the write yet."""
     endpoints = endpoints_with_leader(1)
     routes = [
@@ -631,7 +631,7 @@ def test_member_discovery_queries_preferred_endpoint():
     assert call.next_attempt(5.0).endpoint == endpoints.addresses[0]
 
 
-def test_busy_client_writes_to_preferred_endpoint():
+def test_client_under_load_writes_to_preferred_endpoint_instead_of_leader():
     endpoints = endpoints_with_leader(1)
     assert route_request(endpoints, "put", 0, is_idle=False) == 0
     endpoints.record_success(0, False, True, 30, 0)

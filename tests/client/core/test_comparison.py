@@ -146,7 +146,7 @@ ELSE_BRANCHES = [(), (KEY.get(),), (OTHER_KEY.put("else"),)]
 
 
 @pytest.mark.parametrize("else_steps", ELSE_BRANCHES, ids=["empty else", "else reads", "else writes"])
-def test_txn_compares_json_values(driver, else_steps):
+def test_txn_condition_matches_equal_json_with_different_encoding(driver, else_steps):
     driver.execute("put", "/k", NONCANONICAL_JSON)
     other_conditions = (KEY.exists(), KEY.has(version=1), OTHER_KEY.is_absent(), Prefix("/none/").is_empty())
     txn = when(*other_conditions, KEY.has(value=VALUE)).then(KEY.delete()).otherwise(*else_steps)
@@ -187,7 +187,7 @@ def test_txn_reevaluates_concurrently_changed_value(driver):
     assert (driver.value("/k"), driver.value("/other")) == (b'"then"', None)
 
 
-def test_txn_terminates_under_constant_contention(driver):
+def test_txn_completes_although_compared_key_keeps_changing(driver):
     driver.execute("put", "/k", b"0")
     numbers = iter(range(10_000))
 

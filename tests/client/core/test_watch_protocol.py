@@ -73,7 +73,7 @@ def test_revision_split_across_frames_is_delivered_whole():
     assert driver.protocol.next_revision == 9
 
 
-def test_progress_mark_completes_partial_revision():
+def test_progress_notification_flushes_buffered_events_of_revision():
     driver = WatchDriver()
     driver.events(put_event("/a/1", b"1", 6), last=6, more=True)
     driver.frame(wire.FRAME_PROGRESS, 5)
@@ -116,7 +116,7 @@ def test_frames_of_an_earlier_subscription_are_ignored():
     assert driver.protocol.next_revision == 5
 
 
-def test_progress_mark_advances_resume_revision():
+def test_progress_notification_advances_watch_resume_revision():
     driver = WatchDriver()
     driver.frame(wire.FRAME_PROGRESS, 4)
     assert driver.protocol.next_revision == 5
@@ -137,13 +137,13 @@ def test_flow_control_credit_returns_only_after_revision_is_consumed():
     assert driver.protocol.due_requests(driver.now) is None
 
 
-def test_partial_revision_returns_flow_control_credit_immediately():
+def test_incomplete_revision_refills_flow_control_window_immediately():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), last=5, more=True, size=WATCH_CREDIT_BYTES)
     assert driver.record_requests(driver.protocol.due_requests(driver.now))[0][wire.ARGS + 1] == WATCH_CREDIT_BYTES
 
 
-def test_events_after_reply_in_same_frame_return_flow_control_credit():
+def test_flow_control_counts_whole_frame_that_mixes_replies_and_events():
     """The first events of a watch follow its progress mark. If their credit were lost, the watch would stall."""
     driver = WatchDriver()
     size = driver.frame(wire.FRAME_PROGRESS, 4, size=WATCH_CREDIT_BYTES)
@@ -156,7 +156,7 @@ def test_events_after_reply_in_same_frame_return_flow_control_credit():
     assert credit[wire.ARGS :] == (driver.watch_id, WATCH_CREDIT_BYTES)
 
 
-def test_watch_probes_periodically_and_detects_timeout():
+def test_watch_times_out_if_periodic_progress_request_is_unanswered():
     driver = WatchDriver()
     driver.frame(wire.FRAME_PROGRESS, 4)
     driver.now = driver.protocol.next_timer_at()
@@ -206,7 +206,7 @@ def test_watch_delivers_buffered_events_before_compacted_error():
     assert driver.protocol.error.details == 30
 
 
-def test_reply_from_other_cluster_fails_watch_without_gap():
+def test_watch_fails_on_cluster_id_mismatch_but_keeps_earlier_events():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), last=5)
     driver.cluster_id = 10

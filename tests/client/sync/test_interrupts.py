@@ -104,7 +104,7 @@ def test_interrupted_txn_is_applied_at_most_once(real_client, interrupts, is_bul
     assert {record.version for record in real_client.get_prefix("/t/")} == {1}
 
 
-def test_interrupted_rejected_write_leaks_nothing(node, client, interrupts):
+def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, client, interrupts):
     def put():
         with suppress(errors.LeaseNotFound):
             client.put("/a", 1, lease=9)
@@ -323,7 +323,7 @@ def test_interrupt_propagates_unchanged_when_no_thread_can_start(real_client):
         until(lambda: waiter._async_resource._closed, "the close of the interrupted lock")
 
 
-def test_semaphore_acquire_inspects_only_holders_not_waiters():
+def test_semaphore_checks_liveness_of_permit_holders_but_not_waiters():
     visits = []
 
     class ActiveClaim:

@@ -139,7 +139,9 @@ def restore_handler():
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("INTERRUPT_SEEDS", "1"))))
-def test_random_operations_with_signals_match_the_model(danube_node, monkeypatch, restore_handler, seed):
+def test_random_operations_interrupted_by_signals_match_reference_model(
+    danube_node, monkeypatch, restore_handler, seed
+):
     monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as observer:

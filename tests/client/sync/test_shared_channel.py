@@ -113,7 +113,7 @@ def test_requests_of_all_threads_fail_over_with_their_serials(node, other_node, 
     node.open_port()
 
 
-def test_last_request_of_closed_store_releases_channel(node, threads, disabled_timeouts):
+def test_closed_store_closes_shared_channel_after_last_request_completes(node, threads, disabled_timeouts):
     store = MetadataStore(node.endpoint, timeout_ms=60_000)
     puts = [start_held_put(node, store, threads, key) for key in ("/a", "/b")]
     shared = store._pool._shared_channel

@@ -46,7 +46,7 @@ def test_non_json_value_is_rejected_on_write_and_read(node, store, open_store):
         record.value  # noqa: B018 -- reading it is what raises
 
 
-def test_put_returns_previous_record_on_request(store):
+def test_put_with_prev_option_returns_previous_record(store):
     store.put("/a", 1)
     previous = store.put("/a", 2, prev=True).previous
     assert previous.value == 1
@@ -98,7 +98,7 @@ def test_compare_and_swap_accepts_value_revision_or_absence(store):
     assert not store.compare_and_swap("/a", None, 4), "None means that the key must not exist"
 
 
-def test_delete_allocate_compact_and_status_return_results(store):
+def test_delete_id_allocation_compact_and_status_return_expected_values(store):
     store.put("/a/1", 1)
     store.put("/a/2", 1)
     assert store.delete("/a/1") == 1
@@ -239,7 +239,7 @@ def _start_held_put(node, store, threads):
     return write
 
 
-def test_write_beyond_serial_window_waits_for_oldest(node, open_store, monkeypatch, threads):
+def test_write_waits_for_oldest_in_flight_write_if_serial_window_is_full(node, open_store, monkeypatch, threads):
     """The node would reject such a write, and then also a retry of the oldest write."""
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 20_000)

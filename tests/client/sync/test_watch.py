@@ -43,7 +43,7 @@ def disabled_timeouts(monkeypatch):
     monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
 
 
-def test_watch_starts_after_revision_at_creation(node, store):
+def test_watch_by_default_delivers_only_events_after_its_creation(node, store):
     store.put("/a/0", 0)
     with store.watch("/a/") as watch:
         assert watch.revision == 2

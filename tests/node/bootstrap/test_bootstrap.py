@@ -395,7 +395,7 @@ def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     assert "danube-raft members add h3:1" in host_3.waiting
 
 
-def test_lost_initialiser_blocks_members_until_wiped():
+def test_losing_bootstrap_initialiser_blocks_members_until_they_are_wiped():
     world = BootstrapWorld(14, node_ids=[10, 20, 30])
     host_1, host_2, host_3 = world.hosts
     start_all(world)
@@ -610,7 +610,7 @@ def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
     assert data_dir.read_founding_record() is None
 
 
-def test_prepare_init_is_idempotent_and_exclusive():
+def test_node_accepts_repeated_prepare_init_but_rejects_conflicting_one():
     data_dir = MemoryDataDir(10)
     node = start_bootstrap(data_dir)
     for _ in range(2):
@@ -683,7 +683,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 
 
 @pytest.mark.parametrize("cluster_id", [0, 66])
-def test_initialiser_abandoning_cluster_cancels_bootstrap_agreement(cluster_id):
+def test_node_may_join_other_cluster_after_initialiser_abandons_bootstrap(cluster_id):
     data_dir = MemoryDataDir(10)
     data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
@@ -699,7 +699,7 @@ def test_initialiser_abandoning_cluster_cancels_bootstrap_agreement(cluster_id):
         assert founding.initialiser == 10
 
 
-def test_node_joins_only_its_agreed_cluster_once_that_is_initialised():
+def test_node_waits_for_cluster_it_agreed_to_join_and_ignores_others():
     data_dir = MemoryDataDir(10)
     data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
@@ -715,7 +715,7 @@ def test_node_joins_only_its_agreed_cluster_once_that_is_initialised():
     assert data_dir.read_identity().cluster_id == 77
 
 
-def test_bootstrap_agreements_count_only_for_same_cluster_and_member():
+def test_initialiser_ignores_prepare_acks_from_other_cluster_or_non_member():
     data_dir = MemoryDataDir(10)
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
@@ -739,7 +739,7 @@ def test_bootstrap_agreements_count_only_for_same_cluster_and_member():
     assert data_dir.read_identity().cluster_id == founding.cluster_id
 
 
-def test_member_accepts_only_its_original_prepare_init():
+def test_running_member_accepts_only_bootstrap_request_that_founded_it():
     founding = FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
     identity = Identity(10, 77, 3)
     message, header = peer.PrepareInit(77, VALID_CONFIGURATION, 1), peer.Header(0, 20, 10, 0, 0)

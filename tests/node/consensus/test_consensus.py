@@ -9,7 +9,7 @@ from stepped_consensus import CLUSTER, EMPTY_LOG, FOUNDING, SteppedConsensus, ma
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
 from danube_raft.node.consensus.known_nodes import FIRST_LOG_DELAY_MS
 from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
@@ -285,10 +285,10 @@ def entry(index, node_id):
     return Entry(index, 2, KIND_BATCH, 0, 0, (node_id, 4, index), b"")
 
 
-def test_entries_that_no_client_awaits_reach_kv_server_in_one_batch():
+def test_follower_batches_committed_entries_proposed_by_other_nodes():
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
-    node.advance(APPLY_DELAY_MS - 1)
+    node.advance(MAX_APPLY_DELAY_MS - 1)
     node.receive_from_peer(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, 3),)))
     assert node.pop_sent(local.Committed) == []
     node.advance(1)

@@ -32,7 +32,7 @@ from stepped_consensus import (
 from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed, NewerFormat
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
 from danube_raft.node.handler import KV, LINKS, LOG, SendFailed, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import NO_ORIGIN, Entry
@@ -81,13 +81,13 @@ def test_corrupt_snapshot_falls_back_to_older_with_warning(caplog):
     node.follow(1)
     node.receive_from_peer(1, peer.AppendEntries(9, 1, 9, 0, ()))
     node.receive(LOG, local.LogChunk(5, entries(5, 9, 1)))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     committed = [entry.index for message in node.pop_sent(local.Committed) for entry in message.entries]
     assert committed == [5, 6, 7, 8, 9]
 
 
 @pytest.mark.parametrize("points", [(), ((8, 2),), ((3, 1),)])
-def test_purged_log_without_matching_snapshot_loads_nothing(points):
+def test_startup_loads_no_state_if_no_snapshot_covers_purged_log(points):
     """A node never starts with a gap or with an empty state."""
     node = SteppedConsensus(recovered=recovered(purged=4), points=points, load=False)
     assert node.pop_sent(local.LoadSnapshot) == []
@@ -112,7 +112,7 @@ def test_newer_format_snapshot_is_not_treated_as_corrupt(points):
     assert node.pop_sent(local.LoadSnapshot) == [local.LoadSnapshot(4, 1)]
 
 
-def test_installed_snapshot_suffices_for_startup():
+def test_startup_loads_snapshot_that_ends_exactly_at_log_purge_index():
     node = SteppedConsensus(recovered=recovered(purged=9), points=((9, 1), (4, 1)), load=False)
     assert node.pop_sent(local.LoadSnapshot) == [local.LoadSnapshot(9, 1)]
 
@@ -351,7 +351,7 @@ def test_log_retention_expires_if_snapshot_transfer_never_completes():
     )
 
 
-def test_silent_peer_delays_log_purge_only_once_until_it_replies():
+def test_unresponsive_follower_blocks_log_purge_for_one_period_only():
     """Otherwise each newer snapshot for the absent peer would pin the log for another full period."""
     node = leader_with_purged_log(config=replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
     last = 20
@@ -421,11 +421,11 @@ def receive_full_snapshot(node, index=30, term=2):
     return point
 
 
-def test_snapshot_install_is_ordered_with_committed_entries():
+def test_kv_server_gets_snapshot_and_committed_entries_in_log_order():
     """The kv-server sees a single history, and the leader is notified once the snapshot is installed."""
     node = make_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 22, 0, entries(21, 22)))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     point = receive_full_snapshot(node)
     assert point[1:6] == (30, 2, CHAIN, 300, LARGER_CONFIGURATION)
     assert (node.pop_sent(local.SnapshotInstalled), take_chunk_replies(node)) == (
@@ -436,7 +436,7 @@ def test_snapshot_install_is_ordered_with_committed_entries():
     node.receive(LOG, local.Durable(point.seq))
     assert take_chunk_replies(node) == [(1, peer.SnapshotChunkReply(30, 2, 100, True))]
     node.receive_from_peer(1, peer.AppendEntries(30, 2, 31, 0, entries(31, 31)))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     kv_messages = [message for edge, message in node.sent if edge == KV]
     kinds = [type(message) for message in kv_messages]
     assert kinds == [local.SnapshotInstalled, local.Committed]
@@ -456,7 +456,7 @@ def test_committed_entries_are_withheld_during_snapshot_install():
     node.receive_from_peer(1, peer.Heartbeat(0, 35, 0))
     assert node.pop_sent(local.Committed) == []
     node.receive(LOG, local.Durable(point.seq))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     kv_messages = [message for edge, message in node.sent if edge == KV]
     assert [type(message) for message in kv_messages] == [local.SnapshotInstalled, local.Committed]
     assert [entry.index for entry in kv_messages[1].entries] == [31, 32, 33, 34, 35]
@@ -476,14 +476,14 @@ def test_snapshot_install_waits_until_kv_server_has_loaded_state():
 def test_chunks_are_ignored_until_kv_server_has_listed_its_snapshots():
     """The kv-server deletes the previous boot's unfinished files by name."""
     node = SteppedConsensus(recovered=recovered(), load=False)
-    node.handler._snapshot_coordinator._has_kv_listed_snapshots = False
+    node.handler._snapshot_coordinator._has_received_snapshot_list = False
     node.follow(1)
     node.receive_from_peer(1, chunk())
     assert node.pop_sent(local.StageChunk) == []
 
 
 @pytest.mark.parametrize("index", [15, 20])
-def test_already_committed_snapshot_is_reported_installed(index):
+def test_follower_acks_snapshot_within_its_commit_index_without_storing_it(index):
     """A stale snapshot is no longer needed."""
     node = make_follower()
     node.receive_from_peer(1, chunk(index))
@@ -491,7 +491,7 @@ def test_already_committed_snapshot_is_reported_installed(index):
     assert take_chunk_replies(node) == [(1, peer.SnapshotChunkReply(index, 2, 100, True))]
 
 
-def test_snapshot_overtaken_by_log_is_not_installed():
+def test_snapshot_is_not_installed_if_log_commits_past_it_during_transfer():
     node = make_follower()
     node.receive_from_peer(1, chunk())
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 32, 0, entries(21, 32)))

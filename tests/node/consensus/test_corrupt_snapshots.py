@@ -134,7 +134,7 @@ def test_intact_snapshot_is_resent_after_backoff():
         node.advance_as_leader(2, 10)
 
 
-def test_purge_waits_for_two_usable_snapshots():
+def test_log_is_not_purged_until_two_usable_snapshots_exist():
     """The log must reach back to two snapshots, because the remaining one may be corrupt too."""
     node = leader_with_purged_log()
     reject_snapshot(node, 15)
@@ -158,7 +158,7 @@ def request_verification(node, index):
     return node.pop_sent(local.SnapshotUnusable)
 
 
-def test_corrupt_snapshot_is_replaced_byte_for_byte(tmp_path, caplog):
+def test_corrupt_snapshot_is_retaken_identical_to_original(tmp_path, caplog):
     node = kv_with_snapshots(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     original = newest.read_bytes()
@@ -268,7 +268,7 @@ def test_truncated_snapshot_yields_empty_chunk(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_first_chunk_reopens_replaced_snapshot(tmp_path, in_memory):
+def test_read_at_offset_zero_reopens_rewritten_snapshot_file(tmp_path, in_memory):
     store = MemorySnapshots(directory := MemoryDirectory(), CLUSTER) if in_memory else open_store(tmp_path)
     meta = add_snapshot(store, 9)
     original = store.read_chunk(meta, 0, 1 << 20)

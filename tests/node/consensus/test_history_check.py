@@ -51,7 +51,7 @@ def diagnostics(node):
     return node.pop_sent(local.StatusReply)[0].status
 
 
-def test_follower_accepts_nothing_until_history_check_passes():
+def test_follower_defers_leader_messages_until_log_divergence_check_passes():
     node = follower()
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
         node.receive_raw_from_peer(1, message)
@@ -73,7 +73,7 @@ def test_follower_exits_if_leader_log_history_has_diverged(outline):
     assert node.peek(local.Write) == []
 
 
-def test_history_check_compares_last_common_entry_in_second_round():
+def test_log_divergence_check_falls_back_to_last_common_entry():
     node = follower()
     node.term = 3
     node.receive_raw_from_peer(1, HEARTBEAT)
@@ -85,7 +85,7 @@ def test_history_check_compares_last_common_entry_in_second_round():
         deliver_compare_reply(node, second, leader_starts, OTHER_CHAIN)
 
 
-def test_follower_retries_compare_log_and_ignores_stale_replies():
+def test_follower_retries_log_comparison_request_and_ignores_stale_replies():
     node = follower()
     node.receive_raw_from_peer(1, APPEND)
     request = read_outline(node)
@@ -106,7 +106,7 @@ def test_follower_retries_compare_log_and_ignores_stale_replies():
     ],
     ids=["same leader", "second leader of the term", "reverted disk", "reverted memory"],
 )
-def test_history_check_is_repeated_if_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
+def test_log_divergence_check_is_repeated_if_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
     node = verified_follower()
     node.now += silence_ms
     node.receive_raw_from_peer(sender, APPEND._replace(boot_nonce=nonce))
@@ -114,7 +114,7 @@ def test_history_check_is_repeated_if_leader_may_have_changed(sender, nonce, sil
     assert bool(node.peek(local.Write)) != is_repeated
 
 
-def test_installed_snapshot_inherits_the_term_starts_of_the_leader():
+def test_snapshot_install_records_leaders_first_index_of_each_term():
     node = verified_follower()
     node.receive_raw_from_peer(1, chunk())
     node.receive(LOG, local.ChunkStaged(30, 2, 100, True))
@@ -193,7 +193,7 @@ def test_leader_reports_diverged_member_log_until_the_logs_match_again(caplog):
     assert diagnostics(leader)["history_conflicts"] == []
 
 
-def test_compare_log_request_makes_leader_poll_log_writer_again():
+def test_leader_resumes_polling_log_writer_on_log_comparison_request():
     """The leader normally ignores its disk until a follower acknowledges, but here the follower is waiting for it."""
     leader = SteppedConsensus()
     leader.win_election()

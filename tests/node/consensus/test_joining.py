@@ -124,7 +124,7 @@ def test_join_with_node_id_0_is_rejected():
     assert node.pop_sent(SetPeers) == []
 
 
-def test_node_removed_while_down_exits_after_probe():
+def test_node_removed_while_down_exits_when_peer_reports_its_removal():
     """After a start, the node does not know any entry to be committed."""
     full_configuration = pack_configuration(Configuration(MEMBERS))
     node = SteppedConsensus(4, recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, full_configuration),)))

@@ -55,7 +55,7 @@ def test_low_space_threshold_has_hysteresis():
     assert states == [False, True, True, True, False, False]
 
 
-def test_low_space_threshold_covers_two_snapshots():
+def test_disk_space_is_low_below_twice_the_last_snapshot_size():
     """The next snapshot is written before the oldest is deleted."""
     disk_space = make_disk_space()
     disk_space.last_snapshot_bytes = 500

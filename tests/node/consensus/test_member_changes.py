@@ -68,7 +68,7 @@ def test_removed_node_sending_join_is_not_readmitted():
     assert dict(links.addresses).keys() == {1, 4}
 
 
-def test_invited_node_that_falls_silent_is_still_reported():
+def test_member_add_still_returns_node_id_after_new_node_stops_responding():
     """A reply without a node ID tells the client that nothing has started."""
     node, new_member = SteppedConsensus(config=replace(Config(), seed_nodes=("a:1",))), MEMBERS[3]
     node.win_election()
@@ -134,7 +134,7 @@ def test_membership_request_in_other_release_format_gets_error_response():
         assert unpack(reply.answer)[0] == code
 
 
-def test_concurrent_joining_nodes_are_limited():
+def test_leader_caps_number_of_nodes_joining_at_once():
     node = SteppedConsensus()
     node.win_election()
     for sender in range(10, 10 + 2 * JOINING_NODES_MAX):
@@ -287,7 +287,7 @@ def test_concurrent_membership_change_is_rejected():
     assert request_change(node, "demote", "3") == MembersChanging.code
 
 
-def test_new_leader_delays_joining_node_and_logs_no_warning(caplog):
+def test_new_leader_defers_join_until_first_commit_without_warning(caplog):
     node, new_member = SteppedConsensus(), MEMBERS[3]
     node.win_election()
     node.receive_from_peer(4, peer.Join(VOTER, new_member.raft_addr, new_member.client_addr, ()))
@@ -334,7 +334,7 @@ def test_promotion_before_first_ack_of_learner_is_retryable():
     assert request_change(node, "promote", "3") == 0
 
 
-def test_last_heartbeat_to_removed_member_has_boot_nonce():
+def test_leader_keeps_its_boot_nonce_in_final_heartbeat_to_removed_member():
     """With another nonce, the member would restart its history check, and not learn that its removal is committed."""
     node = SteppedConsensus()
     node.win_election()

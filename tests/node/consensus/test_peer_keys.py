@@ -14,14 +14,14 @@ from wire_samples import PEER
 
 from danube_raft.config import Config
 from danube_raft.node.consensus.discovery import PROBE_INTERVAL_MS
-from danube_raft.node.consensus.known_nodes import TERM_JUMP_MAX
+from danube_raft.node.consensus.known_nodes import MAX_TERM_INCREASE
 from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
 from danube_raft.wire import local, peer
 from danube_raft.wire.credentials import (
     CLIENT_PORT_LABEL,
-    JOINING_LABEL,
+    JOINING_NODE_KEY_LABEL,
     PEER_PORT_LABEL,
     NodeKeys,
     derive_secret,
@@ -138,8 +138,8 @@ def test_raft_port_rejects_unknown_keys_and_access_keys(port, keys, tmp_path):
         port.connect(secrets.token_bytes(32)),
         port.connect(keys.admin),
         port.connect(derive_secret(keys.cluster.secret, CLIENT_PORT_LABEL)),
-        port.connect(derive_secret(other_keys.cluster.secret, JOINING_LABEL)),
-        port.connect(derive_secret(other_keys.cluster.secret, JOINING_LABEL), other_keys),
+        port.connect(derive_secret(other_keys.cluster.secret, JOINING_NODE_KEY_LABEL)),
+        port.connect(derive_secret(other_keys.cluster.secret, JOINING_NODE_KEY_LABEL), other_keys),
         port.connect(SECRETS[4]),
     ]
     for client in clients:
@@ -150,7 +150,7 @@ def test_raft_port_rejects_unknown_keys_and_access_keys(port, keys, tmp_path):
 
 
 def test_cluster_key_without_node_key_permits_only_discovery_probes(port, keys):
-    client = port.connect(derive_secret(keys.cluster.secret, JOINING_LABEL))
+    client = port.connect(derive_secret(keys.cluster.secret, JOINING_NODE_KEY_LABEL))
     port.send(client, 3, NODE_INFO_REQUEST)
     port.pump(lambda: client.poll(0))
     _, info = peer.unpack(client.recv())
@@ -192,7 +192,7 @@ def test_message_with_forged_sender_is_rejected(node, message):
 
 def test_huge_term_jump_is_rejected(node):
     """A term near the limit would be persisted, and no later term would be available."""
-    node.receive_from_peer(3, peer.RequestVote(9, 2, False), term=1 + TERM_JUMP_MAX + 1)
+    node.receive_from_peer(3, peer.RequestVote(9, 2, False), term=1 + MAX_TERM_INCREASE + 1)
     assert rejection_count(node) == 1
     assert node.handler.report(node.now)["term"] == 1
 
@@ -226,7 +226,7 @@ def deliver_probe_reply(node, node_id, key, address):
 def try_join(node, keys, address, replaces=(3,)):
     """Node 4 requests to join from this address. Returns whether the leader connects to it."""
     join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED_MEMBERS[3].key)
-    joining_key = public_key(derive_secret(keys.cluster.secret, JOINING_LABEL))
+    joining_key = public_key(derive_secret(keys.cluster.secret, JOINING_NODE_KEY_LABEL))
     node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining_key))
     peers = [message for edge, message in node.sent if edge == LINKS and hasattr(message, "addresses")]
     return any(4 in dict(update.addresses) for update in peers)
@@ -240,7 +240,7 @@ def test_cluster_key_alone_does_not_permit_join(node, keys):
     assert not try_join(node, keys, "127.0.0.1:98")
 
 
-def test_joining_node_must_respond_at_member_address(node, keys):
+def test_join_is_accepted_only_after_node_answers_probe_at_claimed_address(node, keys):
     node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     assert not try_join(node, keys, address)
@@ -286,7 +286,7 @@ def test_node_added_by_admin_can_join(node, keys):
     assert try_join(node, keys, address)
 
 
-def test_leader_does_not_probe_uninvited_address(node, keys):
+def test_join_from_unlisted_address_is_rejected_without_probing_it(node, keys):
     node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
     assert "127.0.0.1:98" not in [probe.address for probe in node.pop_sent(PeerProbe)]
@@ -298,7 +298,7 @@ def link_address(node, node_id):
     return dict(updates[-1].addresses)[node_id]
 
 
-def test_unconfirmed_address_is_used_only_without_leader(node):
+def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
     """A removed node that is still listed as a seed could pose as any member."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
@@ -325,7 +325,7 @@ def test_reply_from_configured_address_reverts_unconfirmed_address_change(node):
     assert link_address(node, 3) == configured_address, "the member responds at its configured address"
 
 
-def test_new_leader_reverts_unconfirmed_addresses(node):
+def test_follower_restores_configured_peer_addresses_once_leader_is_known(node):
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, "127.0.0.1:98")
     node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     node.term = 2
@@ -334,7 +334,7 @@ def test_new_leader_reverts_unconfirmed_addresses(node):
     assert link_address(node, 3) == KEYED_MEMBERS[2].raft_addr
 
 
-def test_leader_address_change_is_reverted_by_reply_from_old_address(node):
+def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
     """If the leader has moved, this node receives the entry with the new address only by replying to that address."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)

@@ -19,7 +19,7 @@ from stepped_consensus import (
 )
 
 from danube_raft.errors import Corrupt
-from danube_raft.node.consensus.handler import APPLY_DELAY_MS
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS
 from danube_raft.node.consensus.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
 from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
 from danube_raft.node.handler import KV, LOG
@@ -75,7 +75,7 @@ def test_stateless_node_does_not_campaign():
     assert node.pop_peer_messages(peer.RequestPreVote) == []
 
 
-def test_stateless_node_votes_and_acknowledges():
+def test_node_without_state_still_votes_and_acknowledges_entries():
     node = stateless_follower()
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 21, 0, entries(21, 22)))
     acks = [message for _, message in node.pop_peer_messages(peer.AppendReply)]
@@ -96,7 +96,7 @@ def test_stateless_node_loads_snapshot_and_replays_log():
     node.receive(KV, snapshot_done(15), local.Applied(15))
     for job in node.pop_sent(local.ReadLog):
         node.receive(LOG, local.LogChunk(job.first, entries(job.first, 20)))
-    node.advance(APPLY_DELAY_MS)
+    node.advance(MAX_APPLY_DELAY_MS)
     delivered_indexes = [entry.index for message in node.pop_sent(local.Committed) for entry in message.entries]
     assert delivered_indexes == [16, 17, 18, 19, 20]
     node.receive_from_peer(1, chunk(15))
@@ -123,7 +123,7 @@ def test_stateless_node_installs_snapshot_ahead_of_its_log():
     assert node.pop_sent(local.SnapshotInstalled) == [local.SnapshotInstalled(30, 2)]
 
 
-def test_node_with_state_ignores_committed_snapshot():
+def test_follower_with_state_ignores_snapshot_below_its_commit_index():
     node = make_follower()
     node.receive_from_peer(1, chunk(15))
     assert node.pop_sent(local.StageChunk) == []

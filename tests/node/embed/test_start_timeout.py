@@ -42,7 +42,7 @@ def fake_supervisor():
         yield create
 
 
-def test_progress_lines_extend_start_timeout(fake_supervisor):
+def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor):
     Node._await_ready(fake_supervisor(PROGRESS_LINE, PROGRESS_LINE, READY_LINE), 0)
     with pytest.raises(errors.Timeout, match="did not become ready"):
         Node._await_ready(fake_supervisor(PROGRESS_LINE, PROGRESS_LINE), 0)
@@ -64,7 +64,7 @@ def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
     assert f"node 2: {PROGRESS_LINE}\n" in err
 
 
-def test_progress_extends_threaded_start_timeout(monkeypatch):
+def test_startup_progress_extends_startup_timeout_of_threaded_node(monkeypatch):
     """The node reports progress just before the timeout, three times."""
     node = ThreadedNode(Config())
     now = 0

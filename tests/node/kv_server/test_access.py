@@ -24,7 +24,7 @@ from danube_raft.kv.permissions import PathSet
 from danube_raft.node.handler import KV
 from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.wire import local, permissions
-from danube_raft.wire.client import needs_serial, operation_kind, unpack_replies
+from danube_raft.wire.client import needs_deduplication_serial, operation_kind, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -144,7 +144,7 @@ def test_reusing_serial_of_applied_write_does_not_bypass_permissions(node, op):
     node.send_and_run(op, 2, *REQUESTS[op][0], key=key, client_id=7, serial=1)
     assert not node.pop_sent(local.LeaderRequest)
     node.settle()
-    if needs_serial(op):
+    if needs_deduplication_serial(op):
         assert node.replies(2) == node.replies(1)
     else:
         # A user with any write permission may query its own leases.

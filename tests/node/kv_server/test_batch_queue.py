@@ -40,7 +40,7 @@ def test_requests_of_one_iteration_form_one_batch():
     assert list(batches.flush(1)) == []
 
 
-def test_batch_closes_at_size_limit_and_large_command_is_alone():
+def test_batches_split_at_size_limit_and_oversized_command_gets_own_batch():
     batches = queue_with_leader(replace(CONFIG, batch_max_bytes=2_048))
     for number in range(4):
         add_put(batches, number, size=900)

@@ -13,7 +13,7 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
-from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, MAX_UNQUEUED_DELETE_KEYS, DeleteChunks
+from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, QUEUE_BYPASS_MAX_KEYS, DeleteChunks
 from danube_raft.node.kv_server.service import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
@@ -137,7 +137,7 @@ def test_chunked_delete_does_not_block_other_large_deletes(node):
     assert node.pop_replies(first)[0][7] == KEY_COUNT
 
 
-def test_delete_is_not_chunked_at_session_limit(node, monkeypatch):
+def test_large_delete_is_not_chunked_when_session_table_is_full(node, monkeypatch):
     """The chunks need a session."""
     put_keys(node)
     node.call("put", "/x", b"", client_id=7, serial=1)
@@ -146,7 +146,7 @@ def test_delete_is_not_chunked_at_session_limit(node, monkeypatch):
     assert list(deletes_by_revision(node).values()) == [KEY_COUNT]
 
 
-def test_deleted_key_count_is_correct_if_client_uses_session_id_of_chunks(node):
+def test_chunked_delete_count_is_correct_despite_session_id_collision(node):
     """A client could compute the ID of the chunks' session."""
     put_keys(node)
     session = DeleteChunks(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
@@ -294,7 +294,7 @@ def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/late/{number:03}", b"")[0] == 0
     first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
-    while len(leader.machine.history.records) > KEY_COUNT + 2 * MAX_UNQUEUED_DELETE_KEYS:
+    while len(leader.machine.history.records) > KEY_COUNT + 2 * QUEUE_BYPASS_MAX_KEYS:
         cluster.step()
     lagging_node.kv.receive(
         CLIENTS,

@@ -111,7 +111,7 @@ def test_digest_is_skipped_while_another_is_computed(tmp_path):
     assert [index for _, index, *_ in take_proposed_commands(node)] == [4]
 
 
-def test_digest_request_joins_digest_in_progress(tmp_path):
+def test_digest_request_reuses_digest_already_being_computed(tmp_path):
     """Otherwise frequent requests would evict each index before any node has hashed it."""
     node = serving_node(tmp_path)
     node.commit(digest_entry(2))
@@ -153,7 +153,7 @@ def test_digest_runs_while_snapshot_is_written(tmp_path):
     assert [command[:2] for command in take_proposed_commands(node)] == [("digest_report", 2)]
 
 
-def test_hash_of_evicted_digest_is_logged_but_not_reported(tmp_path, caplog):
+def test_digest_outside_retention_window_is_logged_and_not_sent_to_peers(tmp_path, caplog):
     node = serving_node(tmp_path)
     node.commit(*[digest_entry(2 + offset) for offset in range(MAX_RETAINED_DIGESTS + 1)])
     node.advance(20)
@@ -161,7 +161,7 @@ def test_hash_of_evicted_digest_is_logged_but_not_reported(tmp_path, caplog):
     assert "the digest at index 2 cannot be compared" in caplog.text
 
 
-def test_failed_hash_is_logged_but_not_reported(tmp_path, caplog):
+def test_failed_digest_job_is_logged_and_sends_no_digest_report(tmp_path, caplog):
     class FailingJob(SlicedJob):
         def poll(self):
             return JobFailure("no process can be started")
@@ -272,7 +272,7 @@ def test_zero_interval_disables_periodic_digests(tmp_path):
 # ---------------------------------------------------------------- comparing
 
 
-def test_matching_digests_report_no_difference(tmp_path, caplog):
+def test_status_shows_no_divergence_when_all_replica_digests_match(tmp_path, caplog):
     node = serving_node(tmp_path)
     node.commit(digest_entry(2))
     node.advance(20)
@@ -347,7 +347,7 @@ def test_mismatch_without_majority_warns_and_keeps_serving(tmp_path, caplog):
     assert node.replies(9)[0][0] == STATUS_OK
 
 
-def test_hash_mismatch_with_unreported_voter_is_in_status_at_next_digest(tmp_path):
+def test_digest_mismatch_without_majority_shows_in_status_at_next_digest(tmp_path):
     node = serving_node(tmp_path)
     node.commit(digest_entry(2))
     node.advance(20)

@@ -88,7 +88,7 @@ def test_new_cluster_is_not_ready_below_latest_level(digest_ms):
         assert all(node.machine.feature_level == FEATURE_LEVEL for node in cluster.running_nodes() if node.kv.ready)
 
 
-def test_leader_requests_digest_again_if_first_preceded_its_catch_up(tmp_path):
+def test_leader_retries_digest_that_was_skipped_while_catching_up(tmp_path):
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
     node.commit(members(1, 1))
@@ -106,7 +106,7 @@ def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
     assert node.commit_proposals()[0] == "digest"
 
 
-def test_node_is_ready_at_the_level_of_an_older_member(tmp_path):
+def test_node_is_ready_once_feature_level_reaches_oldest_members_maximum(tmp_path):
     node = Follower(tmp_path)
     node.report_digest({2: 3, 3: 2})
     assert not node.kv.ready
@@ -176,7 +176,7 @@ def test_auth_enable_at_level_3_ignores_earlier_digest_reports(tmp_path):
     assert not node.enable_auth(3)
 
 
-def test_node_confirms_feature_level_4_after_level_3(tmp_path):
+def test_node_proposes_confirmation_when_feature_level_rises_from_3_to_4(tmp_path):
     node = follower_raised_from_level_2(tmp_path, 3)
     node.write("raise_feature_level", 4)
     assert "confirm_feature_level" in node.commit_proposals()
@@ -234,7 +234,7 @@ def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
 
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)])
-def test_lease_keys_are_checked_on_arrival_below_level_4(tmp_path, level, command):
+def test_lease_key_permissions_are_checked_on_receipt_below_feature_level_4(tmp_path, level, command):
     node = AuthenticatedKv(tmp_path)
     node.machine.set_feature_level(level)
     key = node.add_user("app", write=("/a",))

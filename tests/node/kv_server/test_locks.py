@@ -100,7 +100,7 @@ def test_delayed_duplicate_request_does_not_reacquire_released_lock(node):
     assert f"{LOCK_NAME}/2" not in node.kv.replica.machine.history.records
 
 
-def test_enqueued_lock_request_beyond_quota_fails_as_uncertain(node, monkeypatch):
+def test_lock_request_over_quota_after_its_key_is_written_fails_as_uncertain(node, monkeypatch):
     """The key is already in the queue. A client that saw a rejection would hold the lock unknowingly."""
     monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
     assert node.call("lock", LOCK_NAME, 2, 10_000)[0] == Uncertain.code

@@ -156,7 +156,7 @@ def test_one_client_is_limited_to_quarter_of_read_queue():
     assert [reply[2] for reply in node.replies[OTHER_ENVELOPE]] == [0] * 5
 
 
-def test_watch_polls_share_read_budget():
+def test_watch_polls_count_against_per_iteration_read_budget():
     node = node_with_keys(100, turn_work_max=1_000)
     send_body(node, ENVELOPE, *[pack_request("watch_poll", number, "/none", 1) for number in range(50)])
     assert iterations_until_idle(node) >= 10

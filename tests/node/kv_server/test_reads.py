@@ -80,7 +80,7 @@ def test_linearizable_reads_share_one_read_index_and_wait_until_applied(node):
     assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_linearizable_read_does_not_join_read_index_already_sent(node):
+def test_linearizable_read_does_not_reuse_in_flight_read_index_request(node):
     """The round's index may be older than a write that finished before the read began."""
     send_linearizable_reads(node, 1, 2)
     first_round, second_round = node.pop_sent(local.ReadIndex)

@@ -44,7 +44,7 @@ def test_shutdown_completes_accepted_writes_and_rejects_new(node):
     assert can_exit(node)
 
 
-def test_leader_exits_once_another_node_leads(node):
+def test_stopping_leader_exits_only_after_new_leader_is_elected(node):
     node.receive_from_consensus(LEADER)
     assert not can_exit(node)
     node.receive_from_consensus(local.TransferLeadershipReply(started=True))

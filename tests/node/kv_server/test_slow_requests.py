@@ -120,7 +120,7 @@ def test_slow_session_read_is_logged_as_waiting_for_revision(log_lines):
     ]
 
 
-def test_excess_slow_requests_are_logged_as_count(log_lines):
+def test_slow_requests_over_log_rate_limit_are_summarized_in_one_line(log_lines):
     node = serving_node()
     for number in range(LINES_PER_WINDOW_MAX + 40):
         node.send("put", f"/k{number}", b"v")

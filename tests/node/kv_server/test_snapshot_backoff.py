@@ -70,7 +70,7 @@ def test_first_backoff_is_estimated_from_state_size(node):
     assert advance_until_due(node) == started_at + FIRST_BACKOFF_MS
 
 
-def test_large_state_gets_maximum_first_backoff():
+def test_initial_snapshot_backoff_is_capped_at_maximum_for_large_state():
     assert backoff_ms(estimate_duration_ms(1 << 30), BACKOFF_MAX_MS) == BACKOFF_MAX_MS
 
 
@@ -99,7 +99,7 @@ def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
 
 
 @pytest.mark.parametrize("node_id", [1, 5, 9])
-def test_staggered_snapshot_starts_of_all_members_fit_in_short_backoff(tmp_path, node_id):
+def test_members_stagger_snapshots_evenly_within_one_backoff_period(tmp_path, node_id):
     node = SteppedKv(tmp_path, CONFIG, node_id=node_id)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(members(1, *range(1, 10)), *puts(2, 20))

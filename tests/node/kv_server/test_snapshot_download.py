@@ -29,7 +29,7 @@ def node(tmp_path):
     return node
 
 
-def test_snapshot_take_covers_applied_index(node):
+def test_requested_snapshot_includes_all_applied_entries(node):
     assert send_request(node, "snapshot_take")[0::2] == (0, 10)
     assert send_request(node, "snapshot_take", 10)[2:] == (10, None)
     snapshot = node.complete_snapshot()
@@ -38,7 +38,7 @@ def test_snapshot_take_covers_applied_index(node):
     assert send_request(node, "snapshot_take")[3] == snapshot_row, "nothing was applied since"
 
 
-def test_repeated_snapshot_take_starts_no_second_snapshot(node):
+def test_repeated_snapshot_request_starts_no_second_snapshot(node):
     """Under load, a snapshot in progress always lacks the newest entries."""
     send_request(node, "snapshot_take")
     node.commit(*puts(11, 12))
@@ -50,7 +50,7 @@ def test_repeated_snapshot_take_starts_no_second_snapshot(node):
     assert node.pop_sent(local.GetChain) == []
 
 
-def test_repeated_snapshot_take_does_not_shorten_backoff_after_failure(node, monkeypatch):
+def test_repeated_snapshot_request_does_not_shorten_backoff_after_failure(node, monkeypatch):
     """A waiting client polls five times per second, and each poll would fill the disk."""
 
     def fail_write(*_):
@@ -82,7 +82,7 @@ def test_read_only_node_serves_only_existing_snapshot(node, tmp_path):
     assert send_request(read_only_node, "snapshot_take")[0] == NoSpace.code
 
 
-def test_snapshot_take_is_not_served_by_older_snapshot_in_progress(node):
+def test_snapshot_request_is_not_served_by_older_snapshot_in_progress(node):
     """The earlier snapshot lacks the writes that were acknowledged since."""
     send_request(node, "snapshot_take")
     node.commit(*puts(11, 12))
@@ -94,14 +94,14 @@ def test_snapshot_take_is_not_served_by_older_snapshot_in_progress(node):
     assert send_request(node, "snapshot_take", 12)[3][0] == 12
 
 
-def test_snapshot_take_for_unapplied_index_starts_no_snapshot(node):
+def test_snapshot_request_for_unapplied_index_starts_no_snapshot(node):
     """The node may have restarted between two requests."""
     assert send_request(node, "snapshot_take", 99)[2:] == (99, None)
     node.advance(100)
     assert node.pop_sent(local.GetChain) == []
 
 
-def test_snapshot_take_is_rejected_before_catch_up(tmp_path):
+def test_request_to_take_snapshot_is_rejected_until_node_catches_up(tmp_path):
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS)
     node.receive_from_consensus(local.LoadSnapshot(0, 0), FOLLOWER)
     node.commit(*puts(1, 3))

@@ -12,7 +12,7 @@ from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.wire import local
 from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
 
@@ -66,7 +66,7 @@ def test_read_error_during_install_is_not_treated_as_corruption():
     """If the snapshot counted as corrupt, the node would request it from the leader again."""
     directory, machine = MemoryDirectory(), machine_after(*puts(1, 20))
     store = MemorySnapshots(directory, 77)
-    writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN)
+    writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN_HASH)
     writer.write(encode_snapshot(machine))
     meta = writer.commit()
     files = SnapshotFiles(store, Counter())
@@ -74,7 +74,7 @@ def test_read_error_during_install_is_not_treated_as_corruption():
         directory.fail_next(READ, successes_before_failure=successful_reads)
         with pytest.raises(DiskFailed):
             files.install(meta.index, meta.term)
-    assert not directory.armed_operations
+    assert not directory.operations_set_to_fail
     assert encode_snapshot(files.install(meta.index, meta.term)) == encode_snapshot(machine)
     with pytest.raises(StateLost, match="is missing"):
         files.install(meta.index + 1, meta.term)
@@ -123,7 +123,7 @@ def test_install_completes_pending_writes_from_session_results(tmp_path):
     assert [len(node.replies(number)) for number in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_batch_skipped_by_snapshot_fails_as_uncertain(tmp_path):
+def test_pending_write_without_result_in_installed_snapshot_is_uncertain(tmp_path):
     """The batch's seq is below the highest, and its session has no result: it was skipped, or the result expired."""
     node = serving_follower(tmp_path)
     node.send_and_run("put", 1, "/a", b"a", client_id=8, serial=3)
@@ -146,7 +146,7 @@ def test_install_ignores_batches_of_earlier_boot_epoch(tmp_path):
     assert node.replies(1)[0][0] == 0
 
 
-def test_lease_expiry_covered_by_snapshot_is_proposed_again_when_due(tmp_path):
+def test_snapshot_install_does_not_block_later_lease_expiry_proposals(tmp_path):
     """No client waits for the command, but the leader's kv-server keeps only one of each kind in flight."""
     node = serving_follower(tmp_path)
     node.receive_from_consensus(local.Role("leader", 2, 1, 0, node.now, 0))

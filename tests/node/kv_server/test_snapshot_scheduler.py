@@ -24,7 +24,7 @@ from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.system.forked_job import JobFailure
-from danube_raft.storage.entry_format import ZERO_CHAIN
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.snapshot_file import MAGIC
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
@@ -133,7 +133,7 @@ def test_unreadable_snapshot_is_not_counted_as_corrupt():
     directory = MemoryDirectory()
     store = MemorySnapshots(directory, CLUSTER_ID)
     for index in (10, 20):
-        writer = store.writer(index, 1, ZERO_CHAIN)
+        writer = store.writer(index, 1, ZERO_CHAIN_HASH)
         writer.write(encode_snapshot(machine_after(*puts(1, index))))
         writer.commit()
     name = store.list_snapshots().candidates[0].name
@@ -191,7 +191,7 @@ def test_snapshot_captures_state_at_its_start_index(tmp_path):
     assert b"".join(node.store.read(meta)) == encode_snapshot(machine_after(*puts(1, 10)))
 
 
-def test_snapshot_needs_log_growth_and_elapsed_backoff(tmp_path):
+def test_snapshot_is_taken_only_after_enough_log_growth_and_time(tmp_path):
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 20))

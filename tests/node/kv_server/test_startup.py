@@ -12,8 +12,8 @@ from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.handler import PROGRESS_INTERVAL_NS
-from danube_raft.node.kv_server.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_ESTIMATED_RECORDS
+from danube_raft.node.kv_server.handler import APPLY_PROGRESS_INTERVAL_NS
+from danube_raft.node.kv_server.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_VISITED_RECORDS_ESTIMATE
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
@@ -80,7 +80,7 @@ def test_startup_read_index_is_retried_only_with_leader(node):
     assert node.kv.ready
 
 
-def test_port_opens_without_leader_and_returns_no_leader(node):
+def test_leaderless_node_opens_client_port_and_returns_no_leader_errors(node):
     assert node.peek(OpenPort) == []
     node.now += Config().election_max_ms
     node.tick()
@@ -95,18 +95,18 @@ def test_port_opens_without_leader_and_returns_no_leader(node):
 def test_long_replay_reports_progress(node, monkeypatch):
     """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
     reports = []
-    times = iter(range(0, 1_000 * PROGRESS_INTERVAL_NS, PROGRESS_INTERVAL_NS // 4))
+    times = iter(range(0, 1_000 * APPLY_PROGRESS_INTERVAL_NS, APPLY_PROGRESS_INTERVAL_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     monkeypatch.setattr(node.kv.snapshots.files, "report_progress", lambda: reports.append(node.machine.applied_index))
     node.commit(NOOP, *[put(index, "/k") for index in range(2, 15)])
     assert reports == [4, 8, 12]
 
 
-def test_large_entry_reports_progress(node, monkeypatch):
+def test_applying_large_entry_reports_progress_to_watchdog(node, monkeypatch):
     """This also holds for the first entry after a start, and for a state loaded from a snapshot."""
     monkeypatch.setattr(history, "PROGRESS_INTERVAL_KEYS", 2)
     reports = []
-    times = iter(range(0, 1_000 * PROGRESS_INTERVAL_NS, PROGRESS_INTERVAL_NS // 4))
+    times = iter(range(0, 1_000 * APPLY_PROGRESS_INTERVAL_NS, APPLY_PROGRESS_INTERVAL_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     node.commit(NOOP, *[put(index, f"/k{index}") for index in range(2, 26)])
     monkeypatch.setattr(
@@ -136,12 +136,12 @@ def test_client_messages_are_buffered_during_long_apply(node):
     assert len(received) == 2
 
 
-def test_read_heavy_writes_are_split_across_entries(node):
+def test_transactions_with_range_reads_are_batched_into_several_log_entries(node):
     """An entry is applied without interruption on every replica."""
     node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 0))
     batch_bytes = node.kv.replica.config.batch_max_bytes
     for steps, fits_one_entry in (((("get", "/a"),), True), ((("range", "/"),), False)):
-        for request_id in range(2 * batch_bytes // (BYTES_CHARGED_PER_VISITED_RECORD * MIN_ESTIMATED_RECORDS)):
+        for request_id in range(2 * batch_bytes // (BYTES_CHARGED_PER_VISITED_RECORD * MIN_VISITED_RECORDS_ESTIMATE)):
             node.send("txn", request_id + 1, (), steps)
         node.tick()
         assert (len(node.pop_sent(local.Propose)) == 1) is fits_one_entry

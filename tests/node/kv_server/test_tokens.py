@@ -6,9 +6,9 @@ from stepped_kv import ENVELOPE
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.users import LOGIN_KEY_PREFIX, key_of_user, login_key
+from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
 from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
-from danube_raft.node.kv_server.access import MISSING_CREDENTIALS_KEY
+from danube_raft.node.kv_server.access import NO_CREDENTIALS_PLACEHOLDER_KEY
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
@@ -36,23 +36,26 @@ def resolve_sender(node, credentials, key=None):
 
 
 def test_token_overrides_certificate_once_auth_is_enabled(node):
-    token, login = node.kv.access.tokens.issue("root", root_account(node)), login_key("root", root_account(node))
+    token, login = (
+        node.kv.access.tokens.issue("root", root_account(node)),
+        password_credential_id("root", root_account(node)),
+    )
     credential_cases = [
         Credentials(True), Credentials(True, token, b"app"), Credentials(False), Credentials(False, token),
         Credentials(False, token, b"app"), Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
     ]  # fmt: skip
     assert [resolve_sender(node, each) for each in credential_cases] == [
-        ANONYMOUS, ANONYMOUS, MISSING_CREDENTIALS_KEY, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
+        ANONYMOUS, ANONYMOUS, NO_CREDENTIALS_PLACEHOLDER_KEY, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
     ]  # fmt: skip
     node.write("auth_enable")
     assert [resolve_sender(node, each) for each in credential_cases] == [
-        MISSING_CREDENTIALS_KEY,
+        NO_CREDENTIALS_PLACEHOLDER_KEY,
         login,
-        MISSING_CREDENTIALS_KEY,
+        NO_CREDENTIALS_PLACEHOLDER_KEY,
         login,
         login,
         key_of_user("a b"),
-        LOGIN_KEY_PREFIX,
+        LOGIN_CREDENTIAL_PREFIX,
     ]
 
 
@@ -64,11 +67,11 @@ def test_credentials_forwarded_by_ordinary_user_are_ignored(node):
 def test_token_is_cluster_bound_and_survives_key_rotation(node):
     token, users = Tokens(1, KEYS).issue("root", root_account(node)), node.machine.users
     rotating_keys = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
-    assert Tokens(1, rotating_keys).verify(token, users) == login_key("root", root_account(node))
+    assert Tokens(1, rotating_keys).verify(token, users) == password_credential_id("root", root_account(node))
     for tokens in (Tokens(2, KEYS), Tokens(1, None), Tokens(1, KEYS._replace(cluster=(NEXT_KEY,)))):
-        assert tokens.verify(token, users) == LOGIN_KEY_PREFIX
+        assert tokens.verify(token, users) == LOGIN_CREDENTIAL_PREFIX
     for forged_token in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
-        assert Tokens(1, KEYS).verify(forged_token, users) == LOGIN_KEY_PREFIX
+        assert Tokens(1, KEYS).verify(forged_token, users) == LOGIN_CREDENTIAL_PREFIX
 
 
 def test_password_hash_is_returned_only_to_etcd_port(node):
@@ -87,7 +90,7 @@ def test_password_hash_is_returned_only_to_etcd_port(node):
     assert any(HASH in body for body in node.bodies())
 
 
-def test_user_may_read_only_itself_and_its_roles(node):
+def test_ordinary_user_cannot_list_other_users_or_their_roles(node):
     key = node.add_user("app")
     for role in ("own", "other"):
         node.write("role_add", role)

@@ -115,7 +115,7 @@ def test_usage_statistics_keep_no_reference_to_message_envelope(node):
     assert sys.getrefcount(frame) == initial_refcount
 
 
-def test_counting_stops_without_usage_requests(node):
+def test_usage_tracking_stops_when_statistics_are_no_longer_queried(node):
     node.advance(USAGE_IDLE_TIMEOUT_MS - 1)
     assert node.kv.replica.replies.usage is not None
     node.advance(1)
@@ -184,7 +184,7 @@ def test_sampling_is_unbiased_for_periodic_pattern(period):
     assert abs(sum(sums) - rounds * period) < usage.MAX_SAMPLE_WEIGHT
 
 
-def test_sampling_keeps_errors_and_large_messages_exact(node):
+def test_usage_sampling_counts_every_error_and_large_message(node):
     for number in range(4_000):
         node.send("put", "/hot/a" if number % 4 else "/warm/a", bytes(100), envelope=etcd_envelope("writer"))
         if number % 1_000 == 999:

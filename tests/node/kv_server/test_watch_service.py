@@ -61,7 +61,7 @@ def test_disconnect_closes_watches_of_connection(node):
     assert node.kv.watches.count == 0
 
 
-def test_progress_marks_are_withheld_without_leader(tmp_path):
+def test_watch_progress_notifications_are_not_sent_without_leader(tmp_path):
     """The node may be partitioned, and clients would mistake stale data for current. Silence makes them fail over."""
     node = SteppedKv(tmp_path)
     node.serve()

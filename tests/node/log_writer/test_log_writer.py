@@ -10,7 +10,7 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.log_writer.handler import WRITE_GROUPS_PER_WINDOW, LogWriter
+from danube_raft.node.log_writer.handler import MIN_FSYNCS_PER_UNACKED_WINDOW, LogWriter
 from danube_raft.node.log_writer.snapshot_io import READER_IDLE_TIMEOUT_MS, SnapshotIo
 from danube_raft.storage.durable_mark import DurableMark
 from danube_raft.storage.snapshot_store import SnapshotDir
@@ -172,7 +172,7 @@ def test_commit_index_between_writes_causes_no_extra_fsync(log):
     assert run_iteration(writer, *jobs) == [Durable(3)]
     assert log.groups == [[1, 2, 3]]
     run_iteration(writer, now=writer.next_timer())
-    assert writer._mark_keeper.commit_index == 2
+    assert writer._durable_mark_keeper.commit_index == 2
 
 
 def test_log_writer_defers_received_write_until_tick(log):
@@ -184,7 +184,7 @@ def test_log_writer_defers_received_write_until_tick(log):
 
 def test_write_group_is_limited_in_bytes(log):
     """One group per iteration, so that its ack is sent while the next group is written."""
-    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=MIN_FSYNCS_PER_UNACKED_WINDOW * MIB))
     half = bytes(MIB // 2)
     writes = [write(1, entry(1, payload=half), hard_state=HardState(1, 5))]
     writes += [write(seq, entry(seq, payload=half)) for seq in range(2, 6)]
@@ -197,13 +197,13 @@ def test_write_group_is_limited_in_bytes(log):
 
 
 def test_oversized_write_gets_its_own_group(log):
-    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=MIN_FSYNCS_PER_UNACKED_WINDOW * MIB))
     big_write = write(1, entry(1, payload=bytes(3 * MIB)), hard_state=HardState(1, 5))
     assert run_iteration(writer, big_write, write(2, entry(2))) == [Durable(1)]
     assert run_iteration(writer) == [Durable(2)]
 
 
-def test_read_sees_only_preceding_writes(log):
+def test_log_read_reflects_earlier_queued_writes_but_not_later_ones(log):
     writer = start_writer(log)
     messages = (
         FIRST_WRITE,
@@ -238,7 +238,7 @@ def test_read_outside_log_returns_empty_chunk(log):
 
 
 def test_reads_per_iteration_are_limited_in_bytes(log):
-    writer = start_writer(log, Config(unacked_write_max_bytes=WRITE_GROUPS_PER_WINDOW * MIB))
+    writer = start_writer(log, Config(unacked_write_max_bytes=MIN_FSYNCS_PER_UNACKED_WINDOW * MIB))
     run_iteration(writer, write(1, entry(1, payload=bytes(MIB)), hard_state=HardState(1, 5)))
     assert len(run_iteration(writer, *[ReadLog(1, 1, MAX_BYTES)] * 3)) == 1
     assert writer.next_timer() != NEVER

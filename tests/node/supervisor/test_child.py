@@ -72,14 +72,14 @@ def supervisor(tmp_path):
 
 
 @pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no space for the log")], ids=["disk failed", "disk full"])
-def test_disk_failure_outranks_lost_connection_as_cause(fakes, supervisor, error):
+def test_exit_reason_reports_disk_failure_rather_than_lost_connection(fakes, supervisor, error):
     """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
     fakes.add("log-writer", EXIT_DISK_SCRIPT, error)
     first = fakes.add("consensus", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
     fakes.add("kv-server", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
     first.process.wait()
     supervisor._children += fakes.children
-    reason = supervisor._explain_exit(first)
+    reason = supervisor._describe_root_cause_exit(first)
     assert reason.startswith("log-writer")
     assert reason.endswith(f"terminated: exit code 12: {error.message}")
     assert type(supervisor._error) is type(error)
@@ -91,7 +91,9 @@ def test_killed_process_is_reported_as_root_cause(fakes, supervisor):
     killed = fakes.add("kv-server", KILL_SCRIPT, None)
     first.process.wait()
     supervisor._children += fakes.children
-    assert supervisor._explain_exit(first) == (f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL")
+    assert supervisor._describe_root_cause_exit(first) == (
+        f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL"
+    )
     supervisor._children.clear()
 
 
@@ -103,7 +105,10 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     crashed.process.wait()
     follower.process.wait()
     supervisor._children += fakes.children
-    assert supervisor._explain_exit(follower) == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
+    assert (
+        supervisor._describe_root_cause_exit(follower)
+        == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
+    )
     supervisor._children.clear()
 
 

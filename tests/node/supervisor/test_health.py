@@ -18,7 +18,7 @@ from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.http_port import CONNECTIONS_MAX, HealthPort
-from danube_raft.node.supervisor.view import IMPORT_TIMEOUT_MS, NodeView, ProcessView
+from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, NodeView, ProcessView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
@@ -78,8 +78,8 @@ def test_bootstrapping_node_is_healthy_but_not_ready(loopback):
 
 def test_stuck_process_makes_node_unhealthy(healthy):
     assert check_health(healthy.view, healthy.now + STUCK_MS) == {"status": "ok", "reasons": []}
-    healthy.processes[LOG].progress_at += 1
-    healthy.processes[KV].progress_at += 1
+    healthy.processes[LOG].last_progress_at += 1
+    healthy.processes[KV].last_progress_at += 1
     result = check_health(healthy.view, healthy.now + STUCK_MS + 1)
     assert result["status"] == "failing"
     (reason,) = result["reasons"]
@@ -89,8 +89,8 @@ def test_stuck_process_makes_node_unhealthy(healthy):
 def test_process_importing_modules_is_not_reported_as_stuck(healthy):
     """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
     process = ProcessView(KV, 104, STUCK_MS, healthy.now)
-    assert not process.is_stuck(healthy.now + IMPORT_TIMEOUT_MS)
-    assert process.is_stuck(healthy.now + IMPORT_TIMEOUT_MS + 1)
+    assert not process.is_stuck(healthy.now + MODULE_IMPORT_TIMEOUT_MS)
+    assert process.is_stuck(healthy.now + MODULE_IMPORT_TIMEOUT_MS + 1)
     process.record_progress(healthy.now)
     assert process.is_stuck(healthy.now + STUCK_MS + 1)
 
@@ -164,7 +164,7 @@ def test_unresponsive_client_port_is_not_ready(healthy, monkeypatch):
     assert healthy.reasons() == [f"the client port {healthy.node.endpoint} did not respond within 50 ms"]
 
 
-def test_leaderless_node_names_silent_members(healthy):
+def test_readiness_check_without_leader_lists_unresponsive_members(healthy):
     report = healthy.processes[CONSENSUS].report = {**LEADER_REPORT, "leader_id": 0, "missing": "host2:7650 (node 2)"}
     assert healthy.reasons() == [], "a successful read shows that there is a leader now"
     healthy.node.script.append(NoLeader("no leader"))

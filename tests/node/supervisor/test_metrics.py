@@ -10,7 +10,7 @@ from danube_raft import __version__
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
-from danube_raft.node.supervisor.etcd_metrics import ALIASES
+from danube_raft.node.supervisor.etcd_metrics import ETCD_METRIC_ALIASES
 from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire import local
@@ -87,7 +87,7 @@ def test_complete_status_reports_export_every_metric_and_etcd_alias():
     names = {item.name.removesuffix("_total") for item in list_declared_metrics()}
     tables = [texts for table in (GAUGES, COUNTERS, HISTOGRAMS) for texts in table.values()]
     assert {f"danube_raft_{name}" for texts in tables for name in texts} - names == set()
-    assert {name for name, _, _ in ALIASES} - names == set()
+    assert {name for name, _, _ in ETCD_METRIC_ALIASES} - names == set()
 
 
 def test_metric_values_match_node_status(monitored):
@@ -119,7 +119,7 @@ def test_build_info_has_version_label(monitored):
     assert values == [({"version": __version__}, 1)]
 
 
-def test_digest_difference_has_a_metric(monitored):
+def test_state_digest_mismatch_is_exported_as_metric(monitored):
     monitored.publish_reports()
     values = monitored.samples()
     assert (values["digest_differs"], values["digests_total"]) == (0, 0)

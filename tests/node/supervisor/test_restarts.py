@@ -24,9 +24,9 @@ from danube_raft.node.supervisor.restarts import (
     RESTART_DELAY_MAX_MS,
     RESTART_DELAY_MS,
     SPACE_AVAILABLE_REASON,
-    STABLE_UNREADY_UPTIME_MS,
     STABLE_UPTIME_MS,
     STARTUP_FAILURES_MAX,
+    UNREADY_FAILURE_COUNT_RESET_MS,
     BootOutcome,
     FullDisk,
     RestartPolicy,
@@ -135,7 +135,7 @@ def test_crash_every_two_seconds_gives_up_within_minutes():
     assert node.now < 400_000
 
 
-def test_forty_kills_after_ready_are_no_crash_loop():
+def test_repeatedly_killing_ready_node_does_not_count_as_crash_loop():
     """`scripts/chaos` does this. The node serves between the kills."""
     assert max(CrashingNode(500).delays(40)) == RESTART_DELAY_MAX_MS
 
@@ -157,7 +157,7 @@ def test_becoming_ready_does_not_reset_total_failure_count():
     "stable_outcome",
     [
         boot_outcome(DAY_MS, ready_at=DAY_MS - STABLE_UPTIME_MS - 1),
-        boot_outcome(DAY_MS, started_at=DAY_MS - STABLE_UNREADY_UPTIME_MS - 1),
+        boot_outcome(DAY_MS, started_at=DAY_MS - UNREADY_FAILURE_COUNT_RESET_MS - 1),
     ],
     ids=["ready", "never ready"],
 )
@@ -181,7 +181,7 @@ def test_second_disk_failure_keeps_node_down():
     assert caught.value.exit_code == 12
 
 
-def test_disk_failure_after_stable_period_restarts():
+def test_node_restarts_if_disk_fails_again_only_after_stable_period():
     policy = make_policy(Config())
     policy.next_delay_ms(boot_outcome(10_000, DiskFailed("EIO")))
     assert policy.next_delay_ms(boot_outcome(10_000 + DISK_STABLE_MS, DiskFailed("EIO"), ready_at=11_000)) == 0

@@ -136,7 +136,7 @@ def test_supervisor_disk_failure_is_retried_once(failures, scenario, monkeypatch
     assert starts == 3
 
 
-def test_new_node_id_is_retried_after_full_disk(scenario, monkeypatch):
+def test_assigning_new_node_id_is_retried_after_disk_full_error(scenario, monkeypatch):
     """A node that gets a new ID must survive a full disk, just like a node that keeps its ID."""
     loss_reasons = []
 
@@ -232,7 +232,7 @@ def test_run_dir_creation_failure_is_a_disk_failure(tmp_path, monkeypatch, numbe
     assert type(raised.value) is kind
 
 
-def test_no_space_for_sockets_deletes_ballast_once(tmp_path, monkeypatch):
+def test_full_disk_during_socket_creation_deletes_ballast_file_once(tmp_path, monkeypatch):
     """A file system may be unable to create new files only. Deleting the ballast file fixes that."""
     ballast = tmp_path / "data" / "ballast"
     had_ballast = []

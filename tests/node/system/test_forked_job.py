@@ -321,7 +321,7 @@ def test_digest_captures_state_at_fork():
     assert job.pid == 0
 
 
-def test_digest_child_is_named_and_can_be_killed(monkeypatch):
+def test_forked_digest_job_sets_process_name_and_can_be_killed(monkeypatch):
     monkeypatch.setattr(forked_job, "encode", lambda _: iter(lambda: b"more", b""))
     job = ForkedJob(DIGEST_PROCESS_NAME, partial(hash_state, populated_machine()))
     job.send_input(b"go")

@@ -15,7 +15,7 @@ def make_cgroup(path, limit, used, stat=b""):
     return path
 
 
-def test_available_memory_uses_tightest_cgroup_plus_cache(tmp_path):
+def test_available_memory_is_lowest_cgroup_headroom_including_page_cache(tmp_path):
     assert host.available_memory(tmp_path) > 1 << 20
     outer = make_cgroup(tmp_path / "outer", 10_000, 9_000, b"anon 8700\ninactive_file 200\nactive_file 100\n")
     assert host.available_memory(make_cgroup(outer / "unlimited", "max", 5_000)) == 1_300
@@ -28,7 +28,7 @@ def test_kernel_file_with_invalid_utf8_is_parsed(tmp_path):
     assert host._read_counters(tmp_path / "status") == {"VmRSS": 12}
 
 
-def test_peer_address_leaks_no_descriptor(tmp_path):
+def test_looking_up_socket_peer_address_leaks_no_file_descriptor(tmp_path):
     with (
         socket.create_server(("127.0.0.1", 0)) as port,
         socket.create_connection(port.getsockname()) as client,

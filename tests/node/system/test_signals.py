@@ -120,7 +120,7 @@ os._exit(0)
 """
 
 
-def test_embedded_node_stops_although_a_fork_holds_the_pipe():
+def test_embedded_node_stops_even_if_forked_child_inherited_stop_pipe():
     output_read_fd, output_write_fd = os.pipe()
     fork_read_fd, fork_write_fd = os.pipe()
     application = subprocess.Popen(

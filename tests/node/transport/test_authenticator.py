@@ -151,7 +151,7 @@ def test_unknown_keys_are_rejected(server, keys, tmp_path):
 @pytest.mark.parametrize(
     ("rejection_status", "is_temporary"), [(AUTHENTICATION_FAILURE, False), (TEMPORARY_ERROR, True)]
 )
-def test_log_calls_temporary_connection_rejections_normal_at_startup(keys, caplog, rejection_status, is_temporary):
+def test_temporary_key_rejection_is_logged_as_normal_during_startup(keys, caplog, rejection_status, is_temporary):
     caplog.set_level("INFO")
     with closing(GuardedPort(keys, rejection_status=rejection_status)) as server:
         server.connect(keys, secrets.token_bytes(32))
@@ -206,4 +206,4 @@ def test_descriptor_exhaustion_counts_as_reaching_connection_limit(monkeypatch):
     monkeypatch.setattr(os, "listdir", fail)
     assert not limit.try_reserve(0)
     monkeypatch.undo()
-    assert limit.try_reserve(ConnectionLimit.RECOUNT_MS)
+    assert limit.try_reserve(ConnectionLimit.FD_RECOUNT_INTERVAL_MS)

@@ -105,7 +105,7 @@ def node(monkeypatch):
     return FakeKvServer()
 
 
-async def test_batch_is_sent_when_most_clients_have_sent(node):
+async def test_batch_is_flushed_once_most_clients_have_queued_a_request(node):
     with node:
         await node.send_together(*["get"] * 10)
         await node.request(*["get"] * 6)
@@ -119,7 +119,7 @@ async def test_pending_long_polls_do_not_delay_request_batch(node):
         assert await node.receive_batch() == ["get"]
 
 
-async def test_watch_credit_is_sent_immediately_in_order(node):
+async def test_watch_flow_control_message_flushes_request_batch_in_order(node):
     with node:
         await node.send_together(*["get"] * 10)
         await node.request("get")
@@ -128,7 +128,7 @@ async def test_watch_credit_is_sent_immediately_in_order(node):
 
 
 @pytest.mark.parametrize("op", ["get", "put"], ids=["idle clients", "blocked clients"])
-async def test_idle_clients_delay_only_one_batch(node, monkeypatch, op):
+async def test_later_batches_do_not_wait_for_clients_that_became_idle(node, monkeypatch, op):
     with node:
         with monkeypatch.context() as patch:
             patch.setattr(batch_window, "WAIT_PER_CLIENT_S", 0.001)

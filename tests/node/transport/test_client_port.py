@@ -101,7 +101,7 @@ def test_open_connections_are_counted():
                 await_count(1)
 
 
-def test_short_process_pause_or_drained_queue_keeps_client_connections():
+def test_connections_survive_process_pause_if_short_or_no_input_is_queued():
     listen_address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         client_port(listen_address) as port,

@@ -184,7 +184,7 @@ def test_timer_wakes_the_loop(context):
     assert handler.clock == sorted(handler.clock)
 
 
-def test_tick_time_is_not_older_than_its_messages(context):
+def test_tick_timestamp_is_not_earlier_than_arrival_of_handled_messages(context):
     """A timestamp older than its message would make a TTL expire early. Here messages arrive during the drain."""
     ticks = iter(range(1_000_000))
     sent_at = [next(ticks)]
@@ -409,7 +409,7 @@ def test_loop_exits_when_stop_descriptor_closes(context):
     test_edges.close()
 
 
-def test_loop_runs_until_handler_can_exit(context):
+def test_stopping_loop_keeps_running_until_handler_is_ready_to_exit(context):
     class LingeringHandler(RecordingHandler):
         def can_exit(self, now):
             self.calls.append("leave")
@@ -599,7 +599,7 @@ def connect(links, *peers):
             links.socket.poll(1)
 
 
-def test_link_down_is_reported_for_every_failed_attempt(context):
+def test_peer_link_down_is_reported_after_each_failed_reconnect(context):
     """The second report corrects a follower that received a last message of its leader after the first one."""
     address_1, address_2 = free_address(), free_address()
     ports = [PeerPort(context, Config(raft_listen=address), Counter()) for address in (address_1, address_2)]

@@ -10,7 +10,7 @@ import zmq.asyncio
 from danube_raft.config import Config
 from danube_raft.node.transport import node_link
 from danube_raft.wire import codec
-from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, R_RESULT, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, TIMEOUT_MS, VERSION
 
 
 class AbsentNode:
@@ -57,13 +57,13 @@ async def test_request_timed_out_in_queue_is_never_sent(address):
     with AbsentNode(address) as node:
         node.put("late", timeout_ms=20)
         node.put("wanted")
-        assert await node.reply() == node_link.LOST_REPLY
+        assert await node.reply() == node_link.CONNECTION_LOST_REPLY
         (request,) = await node.start(1)
         assert request[ARGS] == "wanted"
         assert request[TIMEOUT_MS] <= 30_000 - 19
 
 
-async def test_request_past_deadline_is_not_sent_in_grace_period(address, monkeypatch):
+async def test_expired_request_is_not_sent_even_within_reply_grace_period(address, monkeypatch):
     monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 60_000)
     with AbsentNode(address) as node:
         node.put("late", timeout_ms=1_000)
@@ -85,7 +85,7 @@ async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(add
         assert node.link._queued_bytes == 0
 
 
-async def test_frames_beyond_socket_queue_arrive_in_order(address, monkeypatch):
+async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address, monkeypatch):
     monkeypatch.setattr(node_link, "GUARANTEED_REQUESTS_PER_FRAME", 1)
     with AbsentNode(address) as node:
         keys = list(range(20 * node_link.SOCKET_QUEUE_FRAMES))
@@ -106,7 +106,7 @@ def event_frame(value):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_decoded_replies_match_plain_decoder(seed):
+def test_optimized_reply_decoder_matches_generic_decoder(seed):
     rng = random.Random(seed)
     results = [
         event_frame(b""),
@@ -130,4 +130,4 @@ def test_shared_watch_frame_is_decoded_once(count):
     body = b"".join(pack_reply(number, 5, *event_frame(value)) for value in (b"a", b"b") for number in range(count))
     received = list(node_link._decode_replies(body, range(count)))
     assert len(received) == 2 * count
-    assert len({id(reply[R_RESULT + 1]) for reply in received}) == 2
+    assert len({id(reply[REPLY_RESULT + 1]) for reply in received}) == 2

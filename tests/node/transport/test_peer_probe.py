@@ -109,7 +109,7 @@ class BootstrapThread:
         self._stop_reader.close()
 
 
-def test_stopped_bootstrap_keeps_its_agreement_to_join_on_disk(tmp_path):
+def test_node_with_unfinished_bootstrap_fails_to_start_without_seeds(tmp_path):
     config_1, _ = make_configs(tmp_path, 2)
     bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=True)
@@ -146,7 +146,7 @@ def reply_to_probes(endpoints, reply, stop_event):
 
 
 @pytest.mark.parametrize("key_count", [1, 2])
-def test_probe_needs_the_seeds_active_cluster_key(tmp_path, key_count):
+def test_probing_seed_node_succeeds_only_with_its_active_cluster_key(tmp_path, key_count):
     """During a cluster key rotation, a seed may already use the next key."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     next_key = ClusterKey(bytes(32), keys.cluster.admin)

@@ -26,12 +26,12 @@ def run_dir(tmp_path, monkeypatch):
     """On a file system without sockets. Temporary directories are elsewhere."""
     (tmp_path / "run").mkdir()
     (tmp_path / "tmp").mkdir()
-    socket_dir._temporary_dir.cache_clear()
+    socket_dir._create_private_temp_dir.cache_clear()
     with monkeypatch.context() as patch:
         patch.setattr("danube_raft.node.transport.socket_dir.socket.socket", UnsupportedSocket)
         patch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
         yield tmp_path / "run"
-    socket_dir._temporary_dir.cache_clear()
+    socket_dir._create_private_temp_dir.cache_clear()
 
 
 def test_sockets_are_in_the_data_directory(tmp_path):

@@ -10,13 +10,13 @@ from danube_raft.kv.history import History
 from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 
-_mod_revision = itemgetter(MOD_REVISION)
+_get_mod_revision = itemgetter(MOD_REVISION)
 
 
-def _to_client_form(event):
+def _as_served_to_clients(event):
     """A counter's mark is stored with an empty value, and must be served as JSON."""
-    is_counter_marker = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
-    return (event[KEY], b"{}", *event[2:]) if is_counter_marker else event
+    is_empty_counter_record = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
+    return (event[KEY], b"{}", *event[2:]) if is_empty_counter_record else event
 
 
 class EventArchive:
@@ -33,15 +33,17 @@ class EventArchive:
     def revision(self):
         return self._history.revision
 
-    def attach(self, history):
+    def attach(self, store_history):
         """Collect this history's events before each compaction discards them."""
-        self._history = history
-        history.before_compaction = lambda _revision: self.collect_new_events()
+        self._history = store_history
+        store_history.before_compaction = lambda _revision: self.collect_new_events()
 
     def collect_new_events(self, _compaction_revision=0):
         """Copy the new events from the history."""
         last_revision = self.events[-1][MOD_REVISION] if self.events else 0
-        new_events = list(map(_to_client_form, self._history.events[self._history.event_position(last_revision + 1) :]))
+        new_events = list(
+            map(_as_served_to_clients, self._history.events[self._history.event_position(last_revision + 1) :])
+        )
         self.events += new_events
         for event in new_events:
             self._events_by_key.setdefault(event[KEY], []).append(event)
@@ -53,8 +55,12 @@ class EventArchive:
     def record_at(self, key, revision):
         """The record of `key` at any revision, or None if the key did not exist."""
         key_events = self._events_by_key.get(key, [])
-        position = bisect_right(key_events, revision, key=_mod_revision)
-        return key_events[position - 1] if position and key_events[position - 1][VALUE] is not None else None
+        visible_event_count = bisect_right(key_events, revision, key=_get_mod_revision)
+        return (
+            key_events[visible_event_count - 1]
+            if visible_event_count and key_events[visible_event_count - 1][VALUE] is not None
+            else None
+        )
 
     def previous_record(self, event):
         """The record that `event` replaced."""
@@ -69,8 +75,8 @@ class EventArchive:
 
     def events_since(self, revision):
         """All events at or above `revision`."""
-        return self.events[bisect_left(self.events, revision, key=_mod_revision) :]
+        return self.events[bisect_left(self.events, revision, key=_get_mod_revision) :]
 
     def events_at(self, revision):
-        start_position = bisect_left(self.events, revision, key=_mod_revision)
-        return self.events[start_position : bisect_right(self.events, revision, key=_mod_revision)]
+        first_event_index = bisect_left(self.events, revision, key=_get_mod_revision)
+        return self.events[first_event_index : bisect_right(self.events, revision, key=_get_mod_revision)]

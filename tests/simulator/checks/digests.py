@@ -34,7 +34,7 @@ def snapshot_hash(machine):
     return hasher.hexdigest()
 
 
-def digest_reports_in(entry):
+def extract_digest_reports(entry):
     """(index, report) of each report in an entry."""
     # Few entries contain a report, so search the bytes before decoding.
     if entry.kind != KIND_BATCH or _ENCODED_REPORT_COMMAND not in entry.payload:
@@ -56,13 +56,13 @@ class DigestAgreement:
         self._reports_by_index = {}
         self._last_checked_index = 0
         self._boot_epochs = {}
-        self._wrong_report_boot_epochs = {}
+        self._boot_epoch_by_wrong_digest = {}
         """By index and node: the boot epoch in which the node reported a wrong digest."""
         self._divergence_index_by_node = {}
         """By node: the entry that exposes its state as diverged, if the node reported its hash in this boot."""
-        self.nodes_without_state = set()
+        self.nodes_awaiting_snapshot = set()
         """Nodes that have discarded a diverged state and have not loaded another yet."""
-        self.replaced_state_count = 0
+        self.divergence_recovery_count = 0
 
     @property
     def compared_digest_count(self):
@@ -81,7 +81,7 @@ class DigestAgreement:
             for entry in fact.entries:
                 if entry.index > self._last_checked_index:
                     self._last_checked_index = entry.index
-                    self._check_reports(entry)
+                    self._check_digest_reports(entry)
         elif isinstance(fact, EntriesApplied):
             if fact.last_index >= self._divergence_index_by_node.get(fact.node, fact.last_index + 1):
                 raise Violation(
@@ -94,17 +94,17 @@ class DigestAgreement:
         elif isinstance(fact, StateDiscarded):
             if fact.node not in self._view.corrupted_nodes:
                 raise Violation(f"node {fact.node} discards a correct state")
-            self.nodes_without_state.add(fact.node)
-        elif isinstance(fact, SnapshotLoaded) and fact.node in self.nodes_without_state:
+            self.nodes_awaiting_snapshot.add(fact.node)
+        elif isinstance(fact, SnapshotLoaded) and fact.node in self.nodes_awaiting_snapshot:
             # The snapshot check runs first, and has already determined whether the loaded state is correct.
             if fact.node in self._view.corrupted_nodes:
                 raise Violation(f"node {fact.node} reloads the diverged state that it discarded")
-            self.nodes_without_state.discard(fact.node)
-            self.replaced_state_count += 1
+            self.nodes_awaiting_snapshot.discard(fact.node)
+            self.divergence_recovery_count += 1
 
-    def _check_reports(self, entry):
+    def _check_digest_reports(self, entry):
         node, boot_epoch, _ = entry.origin
-        for index, report in digest_reports_in(entry):
+        for index, report in extract_digest_reports(entry):
             if index >= entry.index:
                 raise Violation(f"node {node} reports a digest of {index} in entry {entry.index}")
             reports = self._reports_by_index.setdefault(index, {})
@@ -114,10 +114,12 @@ class DigestAgreement:
             if report != expected_report:
                 if node not in self._view.corrupted_nodes:
                     raise Violation(f"node {node} reports a digest of {index} that does not match the log")
-                self._wrong_report_boot_epochs[index, node] = boot_epoch
+                self._boot_epoch_by_wrong_digest[index, node] = boot_epoch
             voters = self._view.voters
             agreeing_voter_count = sum(reports.get(voter) == expected_report for voter in voters)
             if agreeing_voter_count > len(voters) // 2:
-                for reporter in reports:
-                    if self._wrong_report_boot_epochs.get((index, reporter)) == self._boot_epochs.get(reporter, 0):
-                        self._divergence_index_by_node.setdefault(reporter, entry.index)
+                for reporting_node in reports:
+                    if self._boot_epoch_by_wrong_digest.get((index, reporting_node)) == self._boot_epochs.get(
+                        reporting_node, 0
+                    ):
+                        self._divergence_index_by_node.setdefault(reporting_node, entry.index)

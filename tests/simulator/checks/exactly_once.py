@@ -16,7 +16,7 @@ removals.py checks deletes, and mirrors.py checks the writes of async_store_work
 
 from collections import Counter
 
-from danube_raft.wire.arguments import COUNTERS_PREFIX, RESERVED_PREFIXES, USER_COPIES_PREFIX
+from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 from tests.simulator.async_store_workload import ASYNC_STORE_PREFIX
@@ -29,7 +29,7 @@ from tests.simulator.revocation_workload import REVOKED_USER
 IGNORED_PREFIXES = (
     *RESERVED_PREFIXES,
     COUNTERS_PREFIX,
-    *(USER_COPIES_PREFIX + name for name in (REVOKED_USER, *USERS)),
+    *(LEGACY_USERS_PREFIX + name for name in (REVOKED_USER, *USERS)),
     ASYNC_STORE_PREFIX,
     NESTED_TXN_PREFIX,
     AUTH_PROTECTED_PREFIX,
@@ -44,32 +44,33 @@ def check_exactly_once(operations, events):
     for event in events:
         if event[VALUE] is not None and not has_prefix(event[KEY], IGNORED_PREFIXES):
             write_revisions.setdefault((event[KEY], event[VALUE]), []).append(event[MOD_REVISION])
-    max_writes = Counter()
+    max_apply_counts = Counter()
     for operation in operations:
         if operation.kind == "lock":
             lock_name, lease, _, value = operation.args
-            max_writes[f"{lock_name}/{lease}", value] += operation.attempts
+            max_apply_counts[f"{lock_name}/{lease}", value] += operation.attempts
             continue
         for step in operation.steps:
             if step[0] == "put":
-                max_writes[step[1:3]] += operation.outcome != REJECTED
+                max_apply_counts[step[1:3]] += operation.outcome != REJECTED
                 if operation.outcome == OK and operation.revision not in write_revisions.get(step[1:3], []):
                     raise Violation(f"acknowledged and lost: {step} of {operation}")
         value_index = _VALUE_ARGUMENT_INDEX.get(operation.kind)
         if value_index is None:
             continue
         key_and_value = (operation.args[0], operation.args[value_index])
-        is_renewal = operation.kind == "put_with_ttl" and operation.outcome == OK and operation.result[3]
-        max_writes[key_and_value] += operation.outcome != REJECTED and not is_renewal
+        is_ttl_renewal = operation.kind == "put_with_ttl" and operation.outcome == OK and operation.result[3]
+        max_apply_counts[key_and_value] += operation.outcome != REJECTED and not is_ttl_renewal
         _check_acknowledged_write(operation, write_revisions.get(key_and_value, []))
     for key_and_value, revisions in write_revisions.items():
-        if not max_writes[key_and_value]:
+        if not max_apply_counts[key_and_value]:
             raise Violation(f"a stored value that no client wrote: {key_and_value}")
-        if len(revisions) > max_writes[key_and_value]:
+        if len(revisions) > max_apply_counts[key_and_value]:
             raise Violation(
-                f"written {len(revisions)} times for {max_writes[key_and_value]} writes: {key_and_value} in {revisions}"
+                f"written {len(revisions)} times for {max_apply_counts[key_and_value]} writes: "
+                f"{key_and_value} in {revisions}"
             )
-    _check_counters(operations, events)
+    _check_id_allocation_counters(operations, events)
 
 
 def _check_acknowledged_write(operation, revisions):
@@ -87,21 +88,21 @@ def _check_acknowledged_write(operation, revisions):
         raise Violation(f"acknowledged and lost: {operation}, it is in revisions {revisions}")
 
 
-def _check_counters(operations, events):
+def _check_id_allocation_counters(operations, events):
     """Each allocation that took effect advanced its counter exactly once."""
     increments = Counter(
         event[KEY].removeprefix(COUNTERS_PREFIX) for event in events if has_prefix(event[KEY], COUNTERS_PREFIX)
     )
-    min_writes = Counter()
-    max_writes = Counter()
+    min_increments = Counter()
+    max_increments = Counter()
     for operation in operations:
-        counters = [step[1] for step in operation.steps if step[0] == "allocate_id"]
-        for counter in [operation.key] if operation.kind == "allocate_id" else counters:
-            min_writes[counter] += operation.outcome == OK
-            max_writes[counter] += operation.outcome != REJECTED
-    for counter in sorted(increments.keys() | max_writes.keys()):
-        if not min_writes[counter] <= increments[counter] <= max_writes[counter]:
+        counter_names = [step[1] for step in operation.steps if step[0] == "allocate_id"]
+        for counter_name in [operation.key] if operation.kind == "allocate_id" else counter_names:
+            min_increments[counter_name] += operation.outcome == OK
+            max_increments[counter_name] += operation.outcome != REJECTED
+    for counter_name in sorted(increments.keys() | max_increments.keys()):
+        if not min_increments[counter_name] <= increments[counter_name] <= max_increments[counter_name]:
             raise Violation(
-                f"counter {counter} moved {increments[counter]} times for {min_writes[counter]} to "
-                f"{max_writes[counter]} allocations"
+                f"counter {counter_name} moved {increments[counter_name]} times for {min_increments[counter_name]} to "
+                f"{max_increments[counter_name]} allocations"
             )

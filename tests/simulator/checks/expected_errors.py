@@ -19,10 +19,10 @@ from tests.simulator.checks.facts import (
     Violation,
 )
 from tests.simulator.settings import (
-    FEATURE_CLIENT_COUNT,
+    ACCESS_KEY_OWNER_COUNT,
+    FEATURE_LEVEL_CLIENT_COUNT,
     FIRST_FEATURE_CLIENT_NUMBER,
-    KEY_OWNER_COUNT,
-    REVOKING_ADMIN_NUMBER,
+    REVOKING_ADMIN_CLIENT_NUMBER,
 )
 
 ALLOWED_ERRORS = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
@@ -52,30 +52,30 @@ class ExpectedErrors:
     fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, StartedReadOnly)
 
     def __init__(self, _view):
-        self._operations_allowed_no_space_error = set()
+        self._ops_that_may_fail_with_no_space = set()
 
     def observe(self, fact):
         if isinstance(fact, AlarmActivated):
-            self._operations_allowed_no_space_error.update((*SPACE_CONSUMING_OPERATIONS, "user_set"))
+            self._ops_that_may_fail_with_no_space.update((*SPACE_CONSUMING_OPERATIONS, "user_set"))
             return
         if isinstance(fact, LowSpaceDetected):
-            self._operations_allowed_no_space_error.update(SPACE_CONSUMING_OPERATIONS)
+            self._ops_that_may_fail_with_no_space.update(SPACE_CONSUMING_OPERATIONS)
             return
         if isinstance(fact, StartedReadOnly):
-            self._operations_allowed_no_space_error.update(WRITE_OPERATIONS)
+            self._ops_that_may_fail_with_no_space.update(WRITE_OPERATIONS)
             return
         operation = fact.operation
         error_name = operation.error.partition(":")[0]
         is_feature_level_client = (
-            FIRST_FEATURE_CLIENT_NUMBER <= operation.client < FIRST_FEATURE_CLIENT_NUMBER + FEATURE_CLIENT_COUNT
+            FIRST_FEATURE_CLIENT_NUMBER <= operation.client < FIRST_FEATURE_CLIENT_NUMBER + FEATURE_LEVEL_CLIENT_COUNT
         )
         if error_name == "Compacted" and operation.requested_revision is not None:
             return
-        if error_name == "NoSpace" and operation.kind in self._operations_allowed_no_space_error:
+        if error_name == "NoSpace" and operation.kind in self._ops_that_may_fail_with_no_space:
             return
         if (
             error_name in AUTH_ERRORS
-            and REVOKING_ADMIN_NUMBER < operation.client <= REVOKING_ADMIN_NUMBER + KEY_OWNER_COUNT
+            and REVOKING_ADMIN_CLIENT_NUMBER < operation.client <= REVOKING_ADMIN_CLIENT_NUMBER + ACCESS_KEY_OWNER_COUNT
         ):
             return
         if error_name == "LeaseNotFound" and operation.kind in LEASE_OPERATIONS:

@@ -32,35 +32,37 @@ class EntryDeliveryTimes:
         self.by_index += [self._now()] * (fact.entries[-1].index + 1 - len(self.by_index))
 
 
-def check_expiries(operations, archive, revision_by_index, commit_time_by_index, drift_ppm):
+def check_expiries(operations, event_archive, revision_by_index, commit_time_by_index, drift_ppm):
     """Returns the number of expiries checked.
 
     `revision_by_index[i]` is the store's revision after entry i is applied. `commit_time_by_index[i]` is the
     virtual time at which entry i was first delivered to a state machine.
     """
-    drift_factor = 1 - drift_ppm / 1_000_000
+    clock_drift_factor = 1 - drift_ppm / 1_000_000
     # If a client deleted the key, or may have, its removal is not necessarily an expiry.
     deleted_keys = {operation.key for operation in operations if operation.kind == "delete"}
     deleted_prefixes = tuple(operation.key for operation in operations if operation.kind == "delete_prefix")
-    grants = {}
+    ttl_writes_by_key = {}
     shortest_ttl_ms = {}
     for operation in operations:
         key, ttl_ms = operation.key, operation.ttl_ms
         if ttl_ms is not None and operation.outcome != REJECTED:
             shortest_ttl_ms[key] = min(ttl_ms, shortest_ttl_ms.get(key, ttl_ms))
-            is_granted = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
-            if is_granted and key not in deleted_keys and not key.startswith(deleted_prefixes):
-                grants.setdefault(key, []).append(operation)
+            is_ttl_set = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
+            if is_ttl_set and key not in deleted_keys and not key.startswith(deleted_prefixes):
+                ttl_writes_by_key.setdefault(key, []).append(operation)
     expiry_count = 0
-    for event in archive.events:
+    for event in event_archive.events:
         key, revision = event[KEY], event[MOD_REVISION]
-        if event[VALUE] is not None or key not in grants:
+        if event[VALUE] is not None or key not in ttl_writes_by_key:
             continue
         expiry_count += 1
         expired_at = commit_time_by_index[bisect_left(revision_by_index, revision)] + CLOCK_ROUNDING_US
-        for grant in grants[key]:
-            deadline = grant.invoked_at + round(shortest_ttl_ms[key] * MS * drift_factor)
-            if grant.revision < revision and expired_at < deadline:
-                early_ms = (deadline - expired_at) / MS
-                raise Violation(f"a lease expired early: by {early_ms} ms in revision {revision}, {grant}")
+        for ttl_write in ttl_writes_by_key[key]:
+            earliest_allowed_expiry = ttl_write.invoked_at + round(shortest_ttl_ms[key] * MS * clock_drift_factor)
+            if ttl_write.revision < revision and expired_at < earliest_allowed_expiry:
+                expired_early_by_ms = (earliest_allowed_expiry - expired_at) / MS
+                raise Violation(
+                    f"a lease expired early: by {expired_early_by_ms} ms in revision {revision}, {ttl_write}"
+                )
     return expiry_count

@@ -25,9 +25,9 @@ KEY_WRITING_COMMANDS = ("put", "put_with_ttl", "delete", "delete_prefix", "compa
 LEVEL_1_INTEGER_MAX = 1 << 53
 
 
-def check_level_1(committed_entries):
+def check_level_1_compatibility(committed_entries):
     """Returns the index at which the level rises, or 0 if it never does."""
-    command_arities, step_arities = _argument_counts("request"), _argument_counts("step")
+    command_arities, step_arities = _load_release_arities("request"), _load_release_arities("step")
     for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             if command is None or not _is_level_1_command(command, command_arities, step_arities):
@@ -37,9 +37,9 @@ def check_level_1(committed_entries):
     return 0
 
 
-def check_level_2(committed_entries):
+def check_level_2_compatibility(committed_entries):
     """Below level 3, the log has only operations, arguments and lease IDs that release 0.2.0 accepts."""
-    command_arities = _argument_counts("request", "0.2.0")
+    command_arities = _load_release_arities("request", "0.2.0")
     for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
@@ -50,9 +50,9 @@ def check_level_2(committed_entries):
                 return
 
 
-def check_level_3(committed_entries):
+def check_level_3_compatibility(committed_entries):
     """Below level 4, the log has only operations and arguments that release 0.3.0 accepts."""
-    command_arities = _argument_counts("request", "0.3.0")
+    command_arities = _load_release_arities("request", "0.3.0")
     for entry in committed_entries:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
@@ -62,21 +62,21 @@ def check_level_3(committed_entries):
                 return
 
 
-def _argument_counts(kind, release="0.1.0"):
+def _load_release_arities(kind, release="0.1.0"):
     """The number of arguments that the release accepts, by operation name."""
-    counts = defaultdict(int)
+    arity_by_name = defaultdict(int)
     for name, declaration in json.loads((FIXTURES_DIR / release / "surface.json").read_text())[
         "client protocol"
     ].items():
         match = re.match(rf"{kind} (\w+)", name)
         if match:
-            counts[match[1]] = max(counts[match[1]], declaration.get("place", 0))
-    return dict(counts)
+            arity_by_name[match[1]] = max(arity_by_name[match[1]], declaration.get("place", 0))
+    return dict(arity_by_name)
 
 
 def _is_level_1_command(command, command_arities, step_arities):
     name, arguments = command[NAME], command[ARGUMENTS:]
-    if len(arguments) != command_arities.get(name) or not _is_level_1_value(arguments):
+    if len(arguments) != command_arities.get(name) or not _is_value_valid_at_level_1(arguments):
         return False
     if name != "txn":
         return _avoids_reserved_keys(name, *arguments)
@@ -92,8 +92,8 @@ def _avoids_reserved_keys(name, *arguments):
     return name not in KEY_WRITING_COMMANDS or not has_prefix(arguments[0], LEVEL_1_RESERVED_PREFIXES)
 
 
-def _is_level_1_value(value):
+def _is_value_valid_at_level_1(value):
     """Whether all keys are valid UTF-8 and all lease IDs are within the range of release 0.1.0."""
     if isinstance(value, tuple):
-        return all(map(_is_level_1_value, value))
+        return all(map(_is_value_valid_at_level_1, value))
     return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= LEVEL_1_INTEGER_MAX)

@@ -17,7 +17,7 @@ class LeaderCompleteness:
     def __init__(self, view):
         self._view = view
         self._highest_leader_term = 0
-        self._last_committed = (0, 0)
+        self._last_committed_index_and_term = (0, 0)
         """(index, term) of the last entry that is committed."""
         self.elections = 0
 
@@ -28,7 +28,7 @@ class LeaderCompleteness:
         elif isinstance(fact, MessageSent):
             if isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
                 index = fact.message.commit_index
-                if index > self._last_committed[0]:
+                if index > self._last_committed_index_and_term[0]:
                     self._record_commit(index, self._view.replicas[fact.header.sender].term_at(index))
         elif (
             isinstance(fact, RoleReported) and fact.role.role == "leader" and fact.role.term > self._highest_leader_term
@@ -36,12 +36,12 @@ class LeaderCompleteness:
             self._check_new_leader(fact.node, fact.role.term)
 
     def _record_commit(self, index, term):
-        self._last_committed = max(self._last_committed, (index, term))
+        self._last_committed_index_and_term = max(self._last_committed_index_and_term, (index, term))
 
     def _check_new_leader(self, node, term):
         self._highest_leader_term = term
         self.elections += 1
-        index, entry_term = self._last_committed
+        index, entry_term = self._last_committed_index_and_term
         if index and self._view.replicas[node].term_at(index) != entry_term:
             raise Violation(
                 f"leader completeness: node {node} leads term {term} without index {index} of term {entry_term}"

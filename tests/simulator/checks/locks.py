@@ -21,36 +21,38 @@ from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK
 
 
-def check_locks(operations, archive):
-    """`archive` is the history of the whole committed log."""
+def check_locks(operations, event_archive):
+    """`event_archive` is the history of the whole committed log."""
     requests = [operation for operation in operations if operation.kind == "lock"]
-    changes = [event for event in archive.events if has_prefix(event[KEY], (LOCKS_PREFIX, FENCED_PREFIX))]
-    _check_requests(requests, changes)
+    lock_events = [event for event in event_archive.events if has_prefix(event[KEY], (LOCKS_PREFIX, FENCED_PREFIX))]
+    _check_queue_key_creations(requests, lock_events)
     responses = sorted(
         (operation for operation in requests if operation.outcome == OK), key=lambda operation: operation.revision
     )
-    queues = defaultdict(list)
-    for event in changes:
+    wait_queue_by_lock = defaultdict(list)
+    for event in lock_events:
         while responses and responses[0].revision < event[MOD_REVISION]:
-            _check_response(responses.pop(0), queues)
+            _check_token_and_queue_position(responses.pop(0), wait_queue_by_lock)
         if has_prefix(event[KEY], LOCKS_PREFIX):
-            _update_queue(queues[event[KEY].rpartition("/")[0]], event)
+            _update_queue(wait_queue_by_lock[event[KEY].rpartition("/")[0]], event)
         else:
-            _check_fenced_write(event, queues[event[KEY].replace(FENCED_PREFIX, LOCKS_PREFIX)])
+            _check_fenced_write(event, wait_queue_by_lock[event[KEY].replace(FENCED_PREFIX, LOCKS_PREFIX)])
     for response in responses:
-        _check_response(response, queues)
+        _check_token_and_queue_position(response, wait_queue_by_lock)
 
 
-def _check_requests(requests, changes):
+def _check_queue_key_creations(requests, changes):
     attempts_by_queue_key = Counter()
     for request in requests:
         attempts_by_queue_key[f"{request.args[0]}/{request.args[1]}"] += request.attempts
     queue_key_creation_counts = Counter(
         event[KEY] for event in changes if has_prefix(event[KEY], LOCKS_PREFIX) and event[VERSION] == 1
     )
-    for key, count in queue_key_creation_counts.items():
-        if count > attempts_by_queue_key[key]:
-            raise Violation(f"{key} entered the queue {count} times, for {attempts_by_queue_key[key]} requests")
+    for key, creation_count in queue_key_creation_counts.items():
+        if creation_count > attempts_by_queue_key[key]:
+            raise Violation(
+                f"{key} entered the queue {creation_count} times, for {attempts_by_queue_key[key]} requests"
+            )
 
 
 def _update_queue(queue, event):
@@ -64,7 +66,7 @@ def _update_queue(queue, event):
         raise Violation(f"{queue[0]} takes the lock after {previous_holder}, out of order: {event}")
 
 
-def _check_response(response, queues):
+def _check_token_and_queue_position(response, queues):
     name, lease, *_ = response.args
     fencing_token, queue_position = response.result
     queue = queues[name]

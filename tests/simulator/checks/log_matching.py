@@ -32,9 +32,9 @@ class LogMatching:
                     f"it is {first_seen_entry}"
                 )
             if entry.index > 1:
-                previous = self._first_seen_entries.get((entry.index - 1, previous_term))
-                if previous is not None and previous[0].stamp_ms > entry.stamp_ms:
-                    raise Violation(f"cluster time goes back from {previous[0]} to {entry}")
+                previous_entry_record = self._first_seen_entries.get((entry.index - 1, previous_term))
+                if previous_entry_record is not None and previous_entry_record[0].stamp_ms > entry.stamp_ms:
+                    raise Violation(f"cluster time goes back from {previous_entry_record[0]} to {entry}")
 
     def _check_delivered_entries(self, fact):
         for entry in fact.entries:

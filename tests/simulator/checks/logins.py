@@ -23,7 +23,7 @@ from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION, unpac
 from danube_raft.wire.entry import KIND_BATCH
 from danube_raft.wire.records import MOD_REVISION
 from tests.simulator.checks.facts import Violation
-from tests.simulator.login_workload import DENIED_CODES, KEYS
+from tests.simulator.login_workload import ACCESS_DENIED_ERROR_CODES, KEYS
 
 RANGE_SAMPLE_KEYS = tuple(key + suffix for key in KEYS for suffix in ("", "\0"))
 """One key from each interval between the bounds of permissions and watches."""
@@ -139,14 +139,16 @@ class AuthModel:
         return self.has_access(login.user, access, keys)
 
     def has_access(self, user_name, access, keys):
-        ranges = [
-            bounds
+        permitted_key_ranges = [
+            key_range
             for user, role in self.grants
             if user == user_name
-            for bounds, granted_access in self.roles[role].items()
+            for key_range, granted_access in self.roles[role].items()
             if access in granted_access
         ]
-        return all(any(_range_covers_key(key.encode(), *bounds) for bounds in ranges) for key in keys)
+        return all(
+            any(_range_covers_key(key.encode(), *key_range) for key_range in permitted_key_ranges) for key in keys
+        )
 
     def allows_anonymous(self, exchange):
         return exchange.allows_anonymous and not self.is_enabled
@@ -159,28 +161,28 @@ def _range_covers_key(key, start, end):
     return start <= key and (end == b"\0" or key < end) if end else key == start
 
 
-def check_logins(exchanges, committed_entries, archive):
+def check_logins(exchanges, committed_entries, event_archive):
     """Returns how often each rule was exercised."""
-    effect_counts = Counter()
+    coverage_counts = Counter()
     if not exchanges:
-        return effect_counts
-    auth_models, index_by_revision = _check_writes(exchanges, committed_entries, effect_counts)
+        return coverage_counts
+    auth_model_by_index, index_by_revision = _check_writes(exchanges, committed_entries, coverage_counts)
     for exchange in exchanges:
         if exchange.op in ("get", "read_txn") and exchange.replies:
-            _check_read(exchange, auth_models, archive, effect_counts)
+            _check_read(exchange, auth_model_by_index, event_archive, coverage_counts)
         elif exchange.op == "watch_range":
             keys = [key for key in RANGE_SAMPLE_KEYS if exchange.args[0] <= key < exchange.args[1]]
             for received_at, record in exchange.events:
-                effect_counts["guarded_events"] += 1
+                coverage_counts["guarded_events"] += 1
                 if not any(
-                    model.can_read(exchange, keys)
-                    for model in auth_models[index_by_revision[record[MOD_REVISION]] : received_at + 1]
+                    auth_model.can_read(exchange, keys)
+                    for auth_model in auth_model_by_index[index_by_revision[record[MOD_REVISION]] : received_at + 1]
                 ):
                     raise Violation(f"a watch delivers an event without the permission: {record} to {exchange}")
-    return effect_counts
+    return coverage_counts
 
 
-def _check_writes(exchanges, committed_entries, effect_counts):
+def _check_writes(exchanges, committed_entries, coverage_counts):
     """Returns the model at each index, and the index of each revision.
 
     The replay supplies only each command's outcome.
@@ -190,27 +192,27 @@ def _check_writes(exchanges, committed_entries, effect_counts):
     auth_models, index_by_revision, compaction_revision = [model], {}, 0
     for entry in committed_entries:
         results = machine.apply(entry)
-        lease_uses = machine.lease_uses.copy()
+        lease_contexts = machine.lease_uses.copy()
         machine.lease_uses.clear()
         commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
-        for command, (status, revision, _), lease_use in zip(commands, results or (), lease_uses, strict=True):
+        for command, (status, revision, _), lease_context in zip(commands, results or (), lease_contexts, strict=True):
             name, arguments = command[NAME], command[ARGUMENTS:]
             # One `expire` command takes a revision for each lease.
             index_by_revision |= dict.fromkeys(range(len(index_by_revision) + 1, revision + 1), entry.index)
             if status == errors.StaleSerial.code:
                 continue  # the session rejects a late duplicate before any permission is checked
-            can_use_lease = lease_use is None or _can_use_lease(model, lease_use, status, effect_counts)
+            can_use_lease = lease_context is None or _can_use_lease(model, lease_context, status, coverage_counts)
             if hasattr(AuthModel, name):
                 model = deepcopy(model)
                 should_succeed = getattr(model, name)(*arguments)
             elif name == "put" and arguments[:2] in put_exchanges:
                 should_succeed = _can_write(model, put_exchanges[arguments[:2]], command[SESSION])
-                effect_counts["guarded_writes" if should_succeed else "writes_denied_in_the_log"] += 1
-                effect_counts["writes_during_alarms"] += should_succeed and model.has_alarm
+                coverage_counts["guarded_writes" if should_succeed else "writes_denied_in_the_log"] += 1
+                coverage_counts["writes_during_alarms"] += should_succeed and model.has_alarm
                 should_succeed = should_succeed and not model.has_alarm and can_use_lease
             elif name == "compact":
                 is_strict_compaction = any(arguments[1:])
-                effect_counts["strict_compactions"] += is_strict_compaction
+                coverage_counts["strict_compactions"] += is_strict_compaction
                 should_succeed = (
                     compaction_revision < arguments[0] <= revision if is_strict_compaction else status == STATUS_OK
                 )
@@ -225,23 +227,23 @@ def _check_writes(exchanges, committed_entries, effect_counts):
     return auth_models, index_by_revision
 
 
-def _can_use_lease(model, lease_use, status, effect_counts):
+def _can_use_lease(model, lease_context, status, coverage_counts):
     """Return whether the lease exists and its keys permit the command. Raises Violation if the status disagrees."""
-    if lease_use.keys is None:
+    if lease_context.keys is None:
         return False
-    if lease_use.user not in model.passwords or not lease_use.keys:
+    if lease_context.user not in model.passwords or not lease_context.keys:
         return True
     is_permitted = model.has_access(
-        lease_use.user, "read" if lease_use.op == "lease_time_to_live" else "write", lease_use.keys
+        lease_context.user, "read" if lease_context.op == "lease_time_to_live" else "write", lease_context.keys
     )
-    if lease_use.feature_level < 4:
+    if lease_context.feature_level < 4:
         # The older rule exempts some users, and `tests/kv/test_level_4.py` compares it with release 0.3.0.
         return is_permitted or status != errors.PermissionDenied.code
-    effect_counts["leases_permitted" if is_permitted else "leases_denied"] += 1
+    coverage_counts["leases_permitted" if is_permitted else "leases_denied"] += 1
     if status == (errors.PermissionDenied.code if is_permitted else STATUS_OK) and (
-        lease_use.op != "put" or not is_permitted
+        lease_context.op != "put" or not is_permitted
     ):
-        raise Violation(f"lease permissions differ from the model: status {status} for {lease_use}")
+        raise Violation(f"lease permissions differ from the model: status {status} for {lease_context}")
     return is_permitted
 
 
@@ -251,19 +253,19 @@ def _can_write(model, exchange, session):
     return model.is_permitted(exchange.login, "write", exchange.args[:1])
 
 
-def _check_read(exchange, auth_models, archive, effect_counts):
+def _check_read(exchange, auth_models, archive, coverage_counts):
     received_at, status, revision, result = exchange.replies[0]
     key = exchange.args[0] if exchange.op == "get" else exchange.args[1][0][1]
     if status == STATUS_OK:
-        effect_counts["guarded_reads"] += 1
+        coverage_counts["guarded_reads"] += 1
         if not any(model.can_read(exchange, (key,)) for model in auth_models[exchange.sent_at : received_at + 1]):
             raise Violation(f"a linearizable read succeeds without the permission: {exchange}")
         record = result[0] if exchange.op == "get" else result[1][0][0]
         if record != archive.record_at(key, revision):
             raise Violation(f"a read returned the wrong record for its revision: {exchange}")
-    elif status in DENIED_CODES and exchange.barrier_index is not None:
-        models_during_request = auth_models[exchange.barrier_index : received_at + 1]
+    elif status in ACCESS_DENIED_ERROR_CODES and exchange.barrier_index is not None:
+        auth_states_during_request = auth_models[exchange.barrier_index : received_at + 1]
         # A request that arrives while authentication is disabled stays anonymous.
-        is_auth_unchanged = len({model.is_enabled for model in models_during_request}) == 1
-        if is_auth_unchanged and all(model.can_read(exchange, (key,)) for model in models_during_request):
+        is_auth_unchanged = len({model.is_enabled for model in auth_states_during_request}) == 1
+        if is_auth_unchanged and all(model.can_read(exchange, (key,)) for model in auth_states_during_request):
             raise Violation(f"a valid token is rejected after a barrier: {exchange}")

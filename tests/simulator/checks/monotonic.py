@@ -17,7 +17,7 @@ class Monotonicity:
     def __init__(self, view):
         self._view = view
         self._durable_hard_states = {}
-        self._votes = {}
+        self._vote_by_node_and_term = {}
         self._boot_epochs = {}
         self._terms = {}
         self._commit_indexes = {}
@@ -38,7 +38,7 @@ class Monotonicity:
                     f"node {fact.node} has commit index {fact.role.commit_index}, beyond the end of its log"
                 )
         elif isinstance(fact, MessageSent):
-            self._check_message(fact)
+            self._check_sent_vote_or_commit_index(fact)
         elif isinstance(fact, WriteSynced):
             self._check_hard_state(fact)
         elif isinstance(fact, NodeBooted):
@@ -57,7 +57,7 @@ class Monotonicity:
             raise Violation(f"node {fact.node} replaces (term, vote) {(old_term, old_vote)} by {(term, vote)} on disk")
         self._durable_hard_states[fact.node] = (term, vote)
 
-    def _check_message(self, fact):
+    def _check_sent_vote_or_commit_index(self, fact):
         header, message = fact
         if isinstance(message, peer.AppendEntries | peer.Heartbeat):
             self._check_not_decreasing(
@@ -70,7 +70,7 @@ class Monotonicity:
             voted_for = header.receiver
         else:
             return
-        first_vote = self._votes.setdefault((header.sender, header.term), voted_for)
+        first_vote = self._vote_by_node_and_term.setdefault((header.sender, header.term), voted_for)
         if first_vote != voted_for:
             raise Violation(f"node {header.sender} votes for {first_vote} and {voted_for} in term {header.term}")
 

@@ -54,9 +54,9 @@ class OnlineChecks:
         self.snapshots = SnapshotConsistency(self.view, readable_snapshots)
         now = (lambda: 0) if timings is None else timings.now
         self.digests = DigestAgreement(self.view)
-        self.delivery_times = EntryDeliveryTimes(now)
+        self.entry_delivery_times = EntryDeliveryTimes(now)
         checks = (
-            self.delivery_times,
+            self.entry_delivery_times,
             ElectionSafety(self.view),
             ElectionQuorum(self.view),
             LogMatching(self.view),
@@ -77,13 +77,13 @@ class OnlineChecks:
             ExpectedErrors(self.view),
             *([] if timings is None else [LeaderStepsDown(self.view, timings)]),
         )
-        self._observers = {}
+        self._observers_by_fact_type = {}
         for check in checks:
             for fact_type in check.fact_types:
-                self._observers.setdefault(fact_type, []).append(check.observe)
+                self._observers_by_fact_type.setdefault(fact_type, []).append(check.observe)
 
     def report_fact(self, fact):
         self.view.observe(fact)
-        for observe in self._observers.get(type(fact), ()):
+        for observe in self._observers_by_fact_type.get(type(fact), ()):
             observe(fact)
         self.view.observe_after_checks(fact)

@@ -11,36 +11,36 @@ from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK
 
 
-def check_prefixes(operations, archive):
-    """`operations` are in order for each client. `archive` is the history of the whole committed log."""
-    page_offsets = {}
+def check_prefixes(operations, event_archive):
+    """`operations` are in order for each client. `event_archive` is the history of the whole committed log."""
+    offset_by_continue_token = {}
     """The number of records on earlier pages, by client and continue token."""
     for operation in operations:
         if operation.kind == "delete_prefix" and operation.outcome == OK:
-            _check_delete(operation, archive)
+            _check_prefix_delete(operation, event_archive)
         elif operation.kind == "range" and operation.outcome == OK:
-            _check_page(operation, archive, page_offsets)
+            _check_range_page(operation, event_archive, offset_by_continue_token)
         elif operation.kind in ("range", "get") and operation.error.startswith("Compacted"):
             requested_revision = operation.requested_revision
-            if requested_revision is None or requested_revision >= max(archive.compaction_revisions, default=0):
+            if requested_revision is None or requested_revision >= max(event_archive.compaction_revisions, default=0):
                 raise Violation(f"the store was never compacted beyond {requested_revision}: {operation}")
 
 
-def _check_delete(operation, archive):
+def _check_prefix_delete(operation, archive):
     removed_count, revision, prefix = operation.result[0], operation.revision, operation.key
     if not removed_count:
         remaining_keys = archive.keys_at(prefix, revision)
         if remaining_keys:
             raise Violation(f"a prefix delete missed keys at revision {revision}, {remaining_keys}: {operation}")
         return
-    expected = archive.keys_at(prefix, revision - 1)
-    changes = archive.events_at(revision)
-    removed_keys = sorted(event[KEY] for event in changes if event[VALUE] is None)
-    if not len(changes) == len(removed_keys) == removed_count or removed_keys != expected:
-        raise Violation(f"revision {revision} removed {removed_keys} of {expected}: {operation}")
+    expected_removed_keys = archive.keys_at(prefix, revision - 1)
+    revision_events = archive.events_at(revision)
+    removed_keys = sorted(event[KEY] for event in revision_events if event[VALUE] is None)
+    if not len(revision_events) == len(removed_keys) == removed_count or removed_keys != expected_removed_keys:
+        raise Violation(f"revision {revision} removed {removed_keys} of {expected_removed_keys}: {operation}")
 
 
-def _check_page(page, archive, page_offsets):
+def _check_range_page(page, archive, page_offsets):
     prefix, limit, continue_token, requested_revision, *_, reverse = page.args
     records, next_token, revision = page.result[:3]
     if revision > archive.revision:

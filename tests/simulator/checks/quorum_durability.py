@@ -25,12 +25,12 @@ class QuorumDurability:
         """A newly committed entry is durable on a quorum, and a truncation leaves enough copies."""
         if isinstance(fact, EntriesDelivered):
             for entry in fact.entries:
-                self._check_commit(fact.node, entry.index, entry.term)
+                self._check_durable_on_quorum(fact.node, entry.index, entry.term)
         elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
             index = fact.message.commit_index
             if index > self._commit_index:
                 term = self._view.replicas[fact.header.sender].term_at(index)
-                self._check_commit(fact.header.sender, index, term)
+                self._check_durable_on_quorum(fact.header.sender, index, term)
         elif isinstance(fact, WriteSynced) and fact.write.truncate_from:
             first_index = fact.write.truncate_from
             self._check_enough_copies_remain(first_index, f"node {fact.node} truncates its log from {first_index}")
@@ -43,12 +43,12 @@ class QuorumDurability:
             if self._voter_set.is_quorum(view.replicas.keys() - view.nodes_with_entry(entry.index, entry.term)):
                 raise Violation(f"{description}, and too few disks are left with {entry}, which is committed")
 
-    def _check_commit(self, node, index, term):
+    def _check_durable_on_quorum(self, node, index, term):
         if index <= self._commit_index:
             return
         view, log = self._view, self._view.replicas[node].log
         # The leader may have started or finished a membership change since it counted the replicas.
-        configurations = view.configurations.active_since(log, self._commit_index)
+        configurations = view.configurations.voter_sets_active_since(log, self._commit_index)
         self._commit_index, self._voter_set = index, view.configurations.newest(log, index)[1]
         nodes_with_entry = view.nodes_with_entry(index, term)
         nodes_without_entry = view.replicas.keys() - nodes_with_entry

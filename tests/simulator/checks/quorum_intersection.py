@@ -57,13 +57,16 @@ class QuorumIntersection:
         previous_index, old_voters = configurations.newest(replica.log, entry.index - 1)
         _, new_voters = configurations.newest(replica.log, entry.index)
         term_start_index = replica.log.index(entry.term) + 1
-        for required_index in (previous_index, term_start_index):
-            if not old_voters.is_quorum(self._view.nodes_with_entry(required_index, replica.term_at(required_index))):
+        for must_be_durable_index in (previous_index, term_start_index):
+            if not old_voters.is_quorum(
+                self._view.nodes_with_entry(must_be_durable_index, replica.term_at(must_be_durable_index))
+            ):
                 raise Violation(
-                    f"node {node} changes the members at {entry.index}, and index {required_index} is not on the "
+                    f"node {node} changes the members at {entry.index}, "
+                    f"and index {must_be_durable_index} is not on the "
                     "disks of a quorum"
                 )
-        if _can_be_disjoint(
+        if _can_form_disjoint_quorums(
             _PotentialQuorum(old_voters, old_voters.all_voters), _PotentialQuorum(new_voters, new_voters.all_voters)
         ):
             raise Violation(
@@ -73,7 +76,9 @@ class QuorumIntersection:
     def _check_all_quorum_pairs(self):
         quorums = {quorum: node for node in self._active_configurations for quorum in self._potential_quorums(node)}
         for first_quorum, second_quorum in combinations(quorums, 2):
-            if first_quorum.voter_set != second_quorum.voter_set and _can_be_disjoint(first_quorum, second_quorum):
+            if first_quorum.voter_set != second_quorum.voter_set and _can_form_disjoint_quorums(
+                first_quorum, second_quorum
+            ):
                 raise Violation(
                     f"two disjoint quorums: node {quorums[first_quorum]} needs {first_quorum.voter_set} and may have "
                     f"{sorted(first_quorum.supporters)}, node "
@@ -88,13 +93,13 @@ class QuorumIntersection:
         configuration_index, voter_set = self._view.configurations.newest(replica.log)
         if not configuration_index:
             return
-        own_last_entry = _last_term_and_index(replica.log)
+        own_last_term_and_index = _last_term_and_index(replica.log)
         yield _PotentialQuorum(
             voter_set,
             frozenset(
                 voter
                 for voter in voter_set.all_voters
-                if _last_term_and_index(replicas[voter].durable_log) <= own_last_entry
+                if _last_term_and_index(replicas[voter].durable_log) <= own_last_term_and_index
             ),
         )
         if replica.role == "leader":
@@ -113,7 +118,7 @@ def _last_term_and_index(log):
     return (log[-1], len(log)) if log else (0, 0)
 
 
-def _can_be_disjoint(first_quorum, second_quorum):
+def _can_form_disjoint_quorums(first_quorum, second_quorum):
     """Whether the two sides can form quorums with no voter in common."""
     if not (
         first_quorum.voter_set.is_quorum(first_quorum.supporters)
@@ -122,8 +127,8 @@ def _can_be_disjoint(first_quorum, second_quorum):
         return False
     shared_voters = first_quorum.supporters & second_quorum.supporters
     return any(
-        first_quorum.voter_set.is_quorum(first_quorum.supporters - set(subset))
-        and second_quorum.voter_set.is_quorum(second_quorum.supporters - (shared_voters - set(subset)))
+        first_quorum.voter_set.is_quorum(first_quorum.supporters - set(voters_given_to_second))
+        and second_quorum.voter_set.is_quorum(second_quorum.supporters - (shared_voters - set(voters_given_to_second)))
         for subset_size in range(len(shared_voters) + 1)
-        for subset in combinations(sorted(shared_voters), subset_size)
+        for voters_given_to_second in combinations(sorted(shared_voters), subset_size)
     )

@@ -10,7 +10,7 @@
   deletes.
 """
 
-from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.arguments import LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE
 from tests.simulator.async_store_workload import ASYNC_STORE_PREFIX
@@ -20,13 +20,13 @@ from tests.simulator.login_workload import USERS as LOGIN_USERS
 from tests.simulator.revocation_workload import REVOKED_USER
 
 USER_RECORD_KEYS = {
-    prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)
+    prefix + name for prefix in (USERS_PREFIX, LEGACY_USERS_PREFIX) for name in (REVOKED_USER, *LOGIN_USERS)
 }
 """The user records and their copies, which the operator of `login_workload.py` deletes."""
 
 
-def check_removals(operations, archive):
-    """`archive` is the history of the whole committed log."""
+def check_removals(operations, event_archive):
+    """`event_archive` is the history of the whole committed log."""
     acknowledged_deletes = {}
     indeterminate_deletes = []
     for operation in operations:
@@ -37,36 +37,38 @@ def check_removals(operations, archive):
                 indeterminate_deletes.append(operation)
             continue
         if operation.kind == "delete":
-            _check_delete(operation, archive)
+            _check_delete(operation, event_archive)
         if operation.result[0] and (operation.kind != "txn" or _delete_steps(operation)):
             delete_at_revision = acknowledged_deletes.setdefault(operation.revision, operation)
             if delete_at_revision is not operation:
                 raise Violation(f"two deletes claim the same removal:\n{delete_at_revision}\n{operation}")
     unexplained_removal_counts = {}
-    for event in archive.events:
-        if event[VALUE] is None and not _can_delete_key(acknowledged_deletes.get(event[MOD_REVISION]), event[KEY]):
-            _check_removal_has_cause(event, indeterminate_deletes, archive, unexplained_removal_counts)
+    for event in event_archive.events:
+        if event[VALUE] is None and not _does_delete_cover_key(
+            acknowledged_deletes.get(event[MOD_REVISION]), event[KEY]
+        ):
+            _check_removal_has_cause(event, indeterminate_deletes, event_archive, unexplained_removal_counts)
 
 
-def _check_delete(delete, archive):
-    key, revision = delete.key, delete.revision
+def _check_delete(delete_operation, archive):
+    key, revision = delete_operation.key, delete_operation.revision
     if revision > archive.revision:
-        raise Violation(f"a delete of a revision that is not committed: {delete}")
-    if not delete.result[0]:
+        raise Violation(f"a delete of a revision that is not committed: {delete_operation}")
+    if not delete_operation.result[0]:
         record = archive.record_at(key, revision)
         if record is not None:
-            raise Violation(f"there was {record} at revision {revision}: {delete}")
+            raise Violation(f"there was {record} at revision {revision}: {delete_operation}")
         return
-    changes = archive.events_at(revision)
-    if [(event[KEY], event[VALUE]) for event in changes] != [(key, None)]:
-        raise Violation(f"acknowledged but not applied: revision {revision} is {changes}: {delete}")
+    revision_events = archive.events_at(revision)
+    if [(event[KEY], event[VALUE]) for event in revision_events] != [(key, None)]:
+        raise Violation(f"acknowledged but not applied: revision {revision} is {revision_events}: {delete_operation}")
 
 
 def _delete_steps(transaction):
     return [step for step in transaction.steps if step[0] in ("delete", "delete_range")]
 
 
-def _can_delete_key(delete, key):
+def _does_delete_cover_key(delete, key):
     if delete is None:
         return False
     if delete.kind == "txn":
@@ -94,7 +96,7 @@ def _check_removal_has_cause(event, indeterminate_deletes, archive, unexplained_
     key, revision = event[KEY], event[MOD_REVISION]
     removal_count = unexplained_removal_counts[key] = unexplained_removal_counts.get(key, 0) + 1
     max_removals = sum(
-        _can_delete_key(delete, key) and delete.seen_revision < revision for delete in indeterminate_deletes
+        _does_delete_cover_key(delete, key) and delete.seen_revision < revision for delete in indeterminate_deletes
     )
     if removal_count > max_removals:
         raise Violation(

@@ -20,18 +20,18 @@ def replay(committed_entries, revisions=None, archive=None, sessions=None):
     machine = Machine()
     if sessions is not None:
         machine.sessions = sessions
-    history = machine.history
+    store_history = machine.history
     if archive is not None:
-        archive.attach(history)
+        archive.attach(store_history)
     if revisions is not None:
-        revisions.append(history.revision)
+        revisions.append(store_history.revision)
     for entry in committed_entries:
-        compaction_revision = history.compaction_revision
+        compaction_revision = store_history.compaction_revision
         machine.apply(entry)
         if revisions is not None:
-            revisions.append(history.revision)
-        if archive is not None and history.compaction_revision > compaction_revision:
-            archive.record_compaction(history.compaction_revision)
+            revisions.append(store_history.revision)
+        if archive is not None and store_history.compaction_revision > compaction_revision:
+            archive.record_compaction(store_history.compaction_revision)
     if archive is not None:
         archive.collect_new_events()
     return machine
@@ -45,9 +45,9 @@ def check_reads(operations, archive):
             if operation.revision > archive.revision:
                 raise Violation(f"a response from a revision that is not committed: {operation}")
             read_revision = operation.revision if operation.requested_revision is None else operation.requested_revision
-            expected = archive.record_at(operation.key, read_revision)
-            if record != expected:
-                raise Violation(f"at revision {read_revision} the key was {expected}: {operation}")
+            expected_record = archive.record_at(operation.key, read_revision)
+            if record != expected_record:
+                raise Violation(f"at revision {read_revision} the key was {expected_record}: {operation}")
 
 
 def check_replicas(machines, reference_machine):

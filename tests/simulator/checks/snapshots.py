@@ -34,7 +34,7 @@ class SnapshotConsistency:
     def __init__(self, view, readable_snapshots=lambda _: ()):
         self._view = view
         self._readable_snapshots = readable_snapshots
-        self._file_identities = {}
+        self._file_fingerprints = {}
         self._reference_state = ReferenceState(view.committed)
         self.needless_transfer_count = 0
 
@@ -54,12 +54,16 @@ class SnapshotConsistency:
             self._count_needless_transfer(fact.header, fact.message)
 
     def _check_purge(self, fact):
-        state_index = self._view.replicas[fact.node].state_machine_index
-        if fact.last_index > state_index:
-            raise Violation(f"node {fact.node} purges its log up to {fact.last_index}, and has applied {state_index}")
+        state_machine_index = self._view.replicas[fact.node].state_machine_index
+        if fact.last_index > state_machine_index:
+            raise Violation(
+                f"node {fact.node} purges its log up to {fact.last_index}, and has applied {state_machine_index}"
+            )
         # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
         covering_snapshots = [
-            index_and_term for index_and_term in fact.snapshots if fact.last_index <= index_and_term[0] <= state_index
+            index_and_term
+            for index_and_term in fact.snapshots
+            if fact.last_index <= index_and_term[0] <= state_machine_index
         ]
         if len(covering_snapshots) < 2:
             raise Violation(
@@ -75,22 +79,23 @@ class SnapshotConsistency:
 
     def _check_reported_snapshot(self, fact):
         snapshot = fact.snapshot
-        state_index = self._view.replicas[fact.node].state_machine_index
-        if snapshot.index > state_index:
+        state_machine_index = self._view.replicas[fact.node].state_machine_index
+        if snapshot.index > state_machine_index:
             raise Violation(
-                f"node {fact.node} has a snapshot of {snapshot.index}, and has applied {state_index}: {snapshot}"
+                f"node {fact.node} has a snapshot of {snapshot.index}, "
+                f"and has applied {state_machine_index}: {snapshot}"
             )
         if fact.node in self._view.corrupted_nodes:
             return
         index_and_term = (snapshot.index, snapshot.term)
-        file_identity = (
+        file_fingerprint = (
             snapshot.chain,
             snapshot.size_bytes,
             snapshot.sha256,
             snapshot.stamp_ms,
             snapshot.configuration,
         )
-        if self._file_identities.setdefault(index_and_term, file_identity) != file_identity:
+        if self._file_fingerprints.setdefault(index_and_term, file_fingerprint) != file_fingerprint:
             raise Violation(
                 f"node {fact.node} has a different snapshot of {index_and_term} than other nodes: {snapshot}"
             )

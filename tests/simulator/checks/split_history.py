@@ -29,24 +29,26 @@ class KeySetState(NamedTuple):
 EMPTY_STATE = KeySetState(0, frozenset())
 
 
-def key_set_state(machine):
+def capture_key_set(machine):
     return KeySetState(
         machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(WORKLOAD_KEY_PREFIX))
     )
 
 
-def stored_keys(disk, cluster_id):
+def read_keys_from_disk(disk, cluster_id):
     """The keys that `node recover` would find on the disk of a stopped node."""
-    log = MemoryLog(disk.database.copy_at(disk.database.durable_batch_count))
+    log = MemoryLog(disk.database.copy_at_batch_count(disk.database.durable_batch_count))
     last_index = log.open().last.index
     snapshots = MemorySnapshots(disk.directory, cluster_id)
     usable_snapshots = [
-        meta for meta in snapshots.list_snapshots().candidates if log.chain_at(meta.index) == meta.chain
+        snapshot_meta
+        for snapshot_meta in snapshots.list_snapshots().candidates
+        if log.chain_at(snapshot_meta.index) == snapshot_meta.chain
     ]
     machine = restore(snapshots.read(usable_snapshots[0])) if usable_snapshots else Machine()
     for entry in log.read(machine.applied_index + 1, last_index, 1 << 40):
         machine.apply(entry)
-    return key_set_state(machine).keys
+    return capture_key_set(machine).keys
 
 
 class SplitHistoryChecks:
@@ -56,48 +58,50 @@ class SplitHistoryChecks:
         self._nodes = nodes
         self._boot_counts = {}
         """By node ID: the number of starts. Unlike the boot epoch, a reverted disk does not repeat it."""
-        self._leadership_by_read_id = {}
+        self._confirming_leader_by_read_id = {}
         """By read ID: the leadership that has confirmed it."""
-        self._confirmed_leadership_by_node = {}
-        self._applied_states = {}
+        self._last_confirming_leader_by_node = {}
+        self._applied_state_by_disk = {}
         """By disk: the oldest applied state that the durable mark does not cover yet."""
-        self._committed_states = {}
+        self._committed_state_by_disk = {}
         """By disk: the newest state that the durable mark covers."""
         self.comparison_count = 0
 
     def report_fact(self, fact):
         if isinstance(fact, NodeBooted):
             self._boot_counts[fact.node] = self._boot_counts.get(fact.node, 0) + 1
-            self._confirmed_leadership_by_node.pop(fact.node, None)
-            self._applied_states.pop(self._nodes[fact.node].disk, None)
+            self._last_confirming_leader_by_node.pop(fact.node, None)
+            self._applied_state_by_disk.pop(self._nodes[fact.node].disk, None)
         elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.ForwardReadReply):
-            self._leadership_by_read_id[fact.message.id] = self._leadership(fact.header.sender, fact.header.term)
+            self._confirming_leader_by_read_id[fact.message.id] = self._leader_incarnation(
+                fact.header.sender, fact.header.term
+            )
         elif isinstance(fact, ReadIndexReturned) and fact.last_index >= 0:
             node = self._nodes[fact.node]
-            own_leadership = self._leadership(fact.node, node.role.term)
-            self._confirmed_leadership_by_node[fact.node] = self._leadership_by_read_id.pop(
-                (fact.node, node.boot_epoch, fact.read_id), own_leadership
+            own_leader_incarnation = self._leader_incarnation(fact.node, node.role.term)
+            self._last_confirming_leader_by_node[fact.node] = self._confirming_leader_by_read_id.pop(
+                (fact.node, node.boot_epoch, fact.read_id), own_leader_incarnation
             )
 
-    def _leadership(self, leader_id, term):
+    def _leader_incarnation(self, leader_id, term):
         return leader_id, term, self._boot_counts.get(leader_id)
 
     def on_disk_reverted(self, disk):
-        self._committed_states.pop(disk, None)
+        self._committed_state_by_disk.pop(disk, None)
 
     def check_current_states(self):
-        states = {node: key_set_state(node.machine) for node in self._nodes.values() if node.is_up}
+        states = {node: capture_key_set(node.machine) for node in self._nodes.values() if node.is_up}
         serving_nodes = [
             node
             for node in states
             if node.is_ready
-            and self._confirmed_leadership_by_node.get(node.node_id)
-            == self._leadership(node.role.leader_id, node.role.term)
+            and self._last_confirming_leader_by_node.get(node.node_id)
+            == self._leader_incarnation(node.role.leader_id, node.role.term)
         ]
         for first_node, second_node in combinations(serving_nodes, 2):
             if (
-                self._confirmed_leadership_by_node[first_node.node_id]
-                == self._confirmed_leadership_by_node[second_node.node_id]
+                self._last_confirming_leader_by_node[first_node.node_id]
+                == self._last_confirming_leader_by_node[second_node.node_id]
             ):
                 self._compare_states(first_node.node_id, second_node.node_id, states[first_node], states[second_node])
         for node, state in states.items():
@@ -118,17 +122,17 @@ class SplitHistoryChecks:
             )
 
     def _check_committed_writes_kept(self, node, state):
-        committed_state = self._committed_states.get(node.disk, EMPTY_STATE)
+        committed_state = self._committed_state_by_disk.get(node.disk, EMPTY_STATE)
         if state.applied_index >= committed_state.applied_index:
-            self._require_keys(node, state.keys)
-            applied_state = self._applied_states.setdefault(node.disk, state)
+            self._check_no_committed_key_lost(node, state.keys)
+            applied_state = self._applied_state_by_disk.setdefault(node.disk, state)
             if not node.disk.is_busy and node.disk.mark.read_mark().commit_index >= applied_state.applied_index:
-                self._committed_states[node.disk] = self._applied_states.pop(node.disk)
+                self._committed_state_by_disk[node.disk] = self._applied_state_by_disk.pop(node.disk)
 
     def check_stopped_node(self, node, cluster_id):
         """Check that the disk of a stopped node still has its committed writes."""
-        self._require_keys(node, stored_keys(node.disk, cluster_id))
+        self._check_no_committed_key_lost(node, read_keys_from_disk(node.disk, cluster_id))
 
-    def _require_keys(self, node, keys):
-        if lost_keys := self._committed_states.get(node.disk, EMPTY_STATE).keys - keys:
+    def _check_no_committed_key_lost(self, node, keys):
+        if lost_keys := self._committed_state_by_disk.get(node.disk, EMPTY_STATE).keys - keys:
             raise Violation(f"a node has discarded committed writes: node {node.node_id} lacks {min(lost_keys)}")

@@ -23,7 +23,7 @@ from tests.simulator.checks.facts import (
 from tests.simulator.schedule import MS
 
 STEP_DOWN_MAX_ELECTION_TIMEOUTS = 2
-PAUSE_THRESHOLD_HEARTBEATS = 4
+PAUSED_AFTER_MISSED_HEARTBEATS = 4
 """A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
 
 
@@ -35,7 +35,7 @@ class Timings(NamedTuple):
     heartbeat_ms: int
 
 
-class _LeaderContacts:
+class _LeaderQuorumContactTimes:
     """The last contact with each peer during a leader's term."""
 
     def __init__(self, elected_at):
@@ -58,7 +58,7 @@ class LeaderStepsDown:
         self._step_down_limit_us = (
             STEP_DOWN_MAX_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms
         ) * MS
-        self._pause_threshold_us = PAUSE_THRESHOLD_HEARTBEATS * timings.heartbeat_ms * MS
+        self._pause_threshold_us = PAUSED_AFTER_MISSED_HEARTBEATS * timings.heartbeat_ms * MS
         self._contacts_by_leader = {}
         self._pending_writes = {}
         """Writes that are not on the disk yet: when each was issued, by node."""
@@ -76,37 +76,37 @@ class LeaderStepsDown:
             if fact.role.role != "leader":
                 self._contacts_by_leader.pop(fact.node, None)
             elif fact.node not in self._contacts_by_leader:
-                self._contacts_by_leader[fact.node] = _LeaderContacts(self._now())
+                self._contacts_by_leader[fact.node] = _LeaderQuorumContactTimes(self._now())
         elif isinstance(fact, MessageReceived):
             self._record_contact(fact)
         elif isinstance(fact, MessageSent | MessageNotSent) and isinstance(fact.message, peer.Heartbeat):
-            self._check_heartbeat(fact.header.sender)
+            self._check_step_down_deadline(fact.header.sender)
 
     def _record_contact(self, fact):
-        leader = self._contacts_by_leader.get(fact.node)
-        if leader is not None and fact.header.term == self._view.replicas[fact.node].term:
-            leader.last_contact_at[fact.header.sender] = fact.received_at
+        leader_contacts = self._contacts_by_leader.get(fact.node)
+        if leader_contacts is not None and fact.header.term == self._view.replicas[fact.node].term:
+            leader_contacts.last_contact_at[fact.header.sender] = fact.received_at
 
-    def _check_heartbeat(self, node):
-        leader, now = self._contacts_by_leader.get(node), self._now()
-        if leader is None:
+    def _check_step_down_deadline(self, node):
+        leader_contacts, now = self._contacts_by_leader.get(node), self._now()
+        if leader_contacts is None:
             return
-        if now - leader.last_heartbeat_at > self._pause_threshold_us:
-            leader.timeout_started_at = now
-        leader.last_heartbeat_at = now
+        if now - leader_contacts.last_heartbeat_at > self._pause_threshold_us:
+            leader_contacts.timeout_started_at = now
+        leader_contacts.last_heartbeat_at = now
         _, voter_set = self._view.configurations.newest(self._view.replicas[node].log)
-        if voter_set != leader.voter_set:
-            leader.voter_set, leader.timeout_started_at = voter_set, now
-        quorum_contact_at = voter_set.quorum_value({**leader.last_contact_at, node: now})
-        if now - max(leader.timeout_started_at, quorum_contact_at) > self._step_down_limit_us:
+        if voter_set != leader_contacts.voter_set:
+            leader_contacts.voter_set, leader_contacts.timeout_started_at = voter_set, now
+        quorum_contact_at = voter_set.quorum_value({**leader_contacts.last_contact_at, node: now})
+        if now - max(leader_contacts.timeout_started_at, quorum_contact_at) > self._step_down_limit_us:
             raise Violation(
                 f"node {node} is still leader {self._format_age(quorum_contact_at)} after a quorum was last heard"
             )
         oldest_write_at = min(self._pending_writes.get(node, {}).values(), default=now)
-        if now - max(leader.timeout_started_at, oldest_write_at) > self._step_down_limit_us:
+        if now - max(leader_contacts.timeout_started_at, oldest_write_at) > self._step_down_limit_us:
             raise Violation(
                 f"node {node} is still leader {self._format_age(oldest_write_at)} after an unfinished disk write began"
             )
 
-    def _format_age(self, event_at):
-        return f"{(self._now() - event_at) // MS} ms"
+    def _format_age(self, event_time_us):
+        return f"{(self._now() - event_time_us) // MS} ms"

@@ -35,10 +35,10 @@ _DELETED_VALUE_AND_LEASE = (None, 0)
 _COMPARISON_OPERATORS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
 
-def check_transactions(operations, archive):
+def check_transactions(operations, event_archive):
     """Return the revisions of all transactions. Every branch that changes anything must contain a put.
 
-    `archive` is the history of the whole committed log.
+    `event_archive` is the history of the whole committed log.
     """
     transactions = [
         transaction for transaction in operations if transaction.kind == "txn" and transaction.outcome != REJECTED
@@ -46,24 +46,24 @@ def check_transactions(operations, archive):
     if not transactions:
         return set()
     _check_real_time_order(operations)
-    write_revisions = {(event[KEY], event[VALUE]): event[MOD_REVISION] for event in archive.events}
+    write_revisions = {(event[KEY], event[VALUE]): event[MOD_REVISION] for event in event_archive.events}
     txn_revisions = set()
     for transaction in transactions:
         if transaction.outcome == OK:
-            if _BranchModel(transaction, bool(transaction.result[0]), transaction.revision, archive).check(
+            if _BranchModel(transaction, bool(transaction.result[0]), transaction.revision, event_archive).check(
                 transaction.result[1]
             ):
                 txn_revisions.add(transaction.revision)
             continue
         for succeeded in (True, False):
-            revisions = {
+            put_revisions = {
                 write_revisions.get(step[1:3]) for step in transaction.args[1 if succeeded else 2] if step[0] == "put"
             }
-            if len(revisions) > 1:
-                raise Violation(f"a partial transaction: its values are in {revisions}: {transaction}")
-            for revision in revisions - {None}:
+            if len(put_revisions) > 1:
+                raise Violation(f"a partial transaction: its values are in {put_revisions}: {transaction}")
+            for revision in put_revisions - {None}:
                 assert revision is not None
-                _BranchModel(transaction, succeeded, revision, archive).check(None)
+                _BranchModel(transaction, succeeded, revision, event_archive).check(None)
                 txn_revisions.add(revision)
     return txn_revisions
 
@@ -105,9 +105,9 @@ class _BranchModel:
         """Compare the branch with the log, and with `results` if known. Returns whether it changed anything."""
         if all(map(self._is_condition_met, self._operation.args[0])) is not self._succeeded:
             raise Violation(f"the wrong branch was taken at revision {self._previous_revision}: {self._operation}")
-        expected = self._execute(self._steps)
-        if results not in (None, expected):
-            raise Violation(f"the results must be {expected}: {self._operation}")
+        expected_results = self._execute(self._steps)
+        if results not in (None, expected_results):
+            raise Violation(f"the results must be {expected_results}: {self._operation}")
         if not self._changes:
             return False
         events = self._archive.events_at(self._revision)

@@ -29,16 +29,16 @@ class TtlNeverEarly:
     fact_types = (OperationCompleted,)
 
     def __init__(self, _view, drift_ppm=0):
-        self._drift_factor = 1 - drift_ppm / 1_000_000
-        self._deadlines = {}
+        self._clock_drift_factor = 1 - drift_ppm / 1_000_000
+        self._earliest_expiry_by_key = {}
         self._ttl_ms = {}
-        self._keys_with_indeterminate_grant = set()
+        self._keys_with_uncertain_ttl_write = set()
         """Keys with a grant of unknown outcome."""
-        self._granted_values = {}
+        self._last_ttl_value_by_key = {}
         """The value of each key's last acknowledged grant."""
         self._keys_with_unknown_value = set()
         """Keys that may have a different value, now or later."""
-        self.live_read_count = 0
+        self.unexpired_key_read_count = 0
         self.expired_read_count = 0
         self.cleared_ttl_read_count = 0
 
@@ -48,63 +48,70 @@ class TtlNeverEarly:
         if not operation.key.startswith("/ttl/") or operation.outcome == REJECTED:
             return
         if operation.kind == "delete":
-            self._deadlines.pop(operation.key, None)
+            self._earliest_expiry_by_key.pop(operation.key, None)
         elif operation.kind == "get":
             if operation.outcome == OK:
                 self._check_read(operation)
         elif operation.outcome != OK:
             self._record_indeterminate_write(operation)
         elif operation.kind == "compare_and_swap" and not operation.result[0]:
-            self._check_failed_swap(operation)
+            self._check_failed_compare_and_swap(operation)
         elif operation.ttl_ms is not None:
             if operation.kind == "put_with_ttl":
                 self._check_renewal(operation)
-            self._deadlines[operation.key] = operation.invoked_at + round(operation.ttl_ms * MS * self._drift_factor)
+            self._earliest_expiry_by_key[operation.key] = operation.invoked_at + round(
+                operation.ttl_ms * MS * self._clock_drift_factor
+            )
             self._ttl_ms[operation.key] = operation.ttl_ms
-            self._granted_values[operation.key] = _written_value(operation)
+            self._last_ttl_value_by_key[operation.key] = _written_value(operation)
         elif operation.kind in ("put", "compare_and_swap"):
-            self._granted_values.pop(operation.key, None)
-            if operation.key not in self._keys_with_indeterminate_grant:
-                self._deadlines[operation.key] = FOREVER
+            self._last_ttl_value_by_key.pop(operation.key, None)
+            if operation.key not in self._keys_with_uncertain_ttl_write:
+                self._earliest_expiry_by_key[operation.key] = FOREVER
 
     def _record_indeterminate_write(self, write):
         """The write may have been applied, or may still be applied."""
-        if write.ttl_ms is None or _written_value(write) != self._granted_values.get(write.key):
+        if write.ttl_ms is None or _written_value(write) != self._last_ttl_value_by_key.get(write.key):
             self._keys_with_unknown_value.add(write.key)
         if write.ttl_ms is not None:
-            self._keys_with_indeterminate_grant.add(write.key)
-            was_ttl_cleared = self._deadlines.get(write.key) == FOREVER
+            self._keys_with_uncertain_ttl_write.add(write.key)
+            was_ttl_cleared = self._earliest_expiry_by_key.get(write.key) == FOREVER
             if was_ttl_cleared or write.ttl_ms < self._ttl_ms.get(write.key, 0):
-                self._deadlines.pop(write.key, None)
+                self._earliest_expiry_by_key.pop(write.key, None)
 
-    def _check_failed_swap(self, swap):
+    def _check_failed_compare_and_swap(self, cas_operation):
         """A swap that expects the current value must succeed until the deadline."""
-        deadline = self._deadlines.get(swap.key, 0)
-        if swap.key in self._keys_with_unknown_value or self._granted_values.get(swap.key) != swap.args[1]:
-            return
-        if swap.returned_at < deadline:
-            raise Violation(f"swap failed {(deadline - swap.returned_at) / MS} ms before its deadline: {swap}")
-
-    def _check_renewal(self, grant):
-        deadline = self._deadlines.get(grant.key, 0)
+        deadline = self._earliest_expiry_by_key.get(cas_operation.key, 0)
         if (
-            grant.key in self._keys_with_unknown_value
-            or self._granted_values.get(grant.key) != grant.args[1]
-            or grant.result[3]
+            cas_operation.key in self._keys_with_unknown_value
+            or self._last_ttl_value_by_key.get(cas_operation.key) != cas_operation.args[1]
         ):
             return
-        if grant.returned_at < deadline:
-            raise Violation(f"recreated {(deadline - grant.returned_at) / MS} ms before its deadline: {grant}")
+        if cas_operation.returned_at < deadline:
+            raise Violation(
+                f"swap failed {(deadline - cas_operation.returned_at) / MS} ms before its deadline: {cas_operation}"
+            )
+
+    def _check_renewal(self, ttl_put):
+        deadline = self._earliest_expiry_by_key.get(ttl_put.key, 0)
+        if (
+            ttl_put.key in self._keys_with_unknown_value
+            or self._last_ttl_value_by_key.get(ttl_put.key) != ttl_put.args[1]
+            or ttl_put.result[3]
+        ):
+            return
+        if ttl_put.returned_at < deadline:
+            raise Violation(f"recreated {(deadline - ttl_put.returned_at) / MS} ms before its deadline: {ttl_put}")
 
     def _check_read(self, read):
-        is_absent = read.result[0] is None
-        deadline = self._deadlines.get(read.key, 0)
-        self.expired_read_count += is_absent
-        self.live_read_count += not is_absent
+        is_key_absent = read.result[0] is None
+        deadline = self._earliest_expiry_by_key.get(read.key, 0)
+        self.expired_read_count += is_key_absent
+        self.unexpired_key_read_count += not is_key_absent
         self.cleared_ttl_read_count += deadline == FOREVER
-        if is_absent and deadline == FOREVER:
+        if is_key_absent and deadline == FOREVER:
             raise Violation(f"a key expired although its TTL was cleared: {read}")
-        if is_absent and read.returned_at < deadline:
+        if is_key_absent and read.returned_at < deadline:
             raise Violation(f"a key expired {(deadline - read.returned_at) / MS} ms before its deadline: {read}")
 
 

@@ -64,12 +64,12 @@ def _apply_write(log, write):
         log.append(entry.term)
 
 
-def _apply_snapshot_install(log, log_start, committed_terms):
+def _apply_snapshot_install(log, snapshot_install, committed_terms):
     """Fill the log with the committed entries up to the snapshot's index. Keep later entries only if the log already
     has the snapshot's last entry.
     """
-    index = log_start.index
-    if not (len(log) >= index and log[index - 1] == log_start.term):
+    index = snapshot_install.index
+    if not (len(log) >= index and log[index - 1] == snapshot_install.term):
         log.clear()
     log[:index] = committed_terms[:index]
 
@@ -82,7 +82,7 @@ class ClusterView:
     def __init__(self, founders):
         self.replicas = defaultdict(ReplicaView)
         self.configurations = ConfigurationHistory(founders)
-        self._founders = founders
+        self._initial_voters = founders
         self.committed = []
         self.configuration = Configuration()
         """The newest committed configuration. Empty until the first is committed."""
@@ -92,7 +92,7 @@ class ClusterView:
     @property
     def voters(self):
         """The voters of the newest committed configuration; before there is one, the founders."""
-        return self.configuration.voters or self._founders
+        return self.configuration.voters or self._initial_voters
 
     def observe(self, fact):
         if isinstance(fact, WriteIssued):
@@ -115,9 +115,9 @@ class ClusterView:
             self.replicas[fact.node].loaded_snapshot_index = 0
         elif isinstance(fact, DiskInherited):
             # The votes and acknowledgements of the predecessor remain valid.
-            replica, predecessor = self.replicas[fact.node], self.replicas[fact.predecessor]
+            replica, previous_disk_owner = self.replicas[fact.node], self.replicas[fact.predecessor]
             replica.purged_index = fact.purged_index
-            replica.durable_log = [*predecessor.durable_log[: fact.purged_index], *fact.terms]
+            replica.durable_log = [*previous_disk_owner.durable_log[: fact.purged_index], *fact.terms]
         elif isinstance(fact, RoleReported):
             replica = self.replicas[fact.node]
             replica.role, replica.term = fact.role.role, fact.role.term

@@ -22,17 +22,20 @@ class VoterSet(NamedTuple):
 
     def is_quorum(self, nodes):
         """Whether these nodes form a quorum."""
-        return all(2 * sum(voter in nodes for voter in group) > len(group) for group in self._majority_groups)
+        return all(
+            2 * sum(voter in nodes for voter in voter_group) > len(voter_group)
+            for voter_group in self._incoming_and_outgoing_voters
+        )
 
     def quorum_value(self, values):
         """The highest value that a quorum has reached. A node without a value counts as 0."""
         return min(
             sorted((values.get(voter, 0) for voter in group), reverse=True)[len(group) // 2]
-            for group in self._majority_groups
+            for group in self._incoming_and_outgoing_voters
         )
 
     @property
-    def _majority_groups(self):
+    def _incoming_and_outgoing_voters(self):
         return (self.voters, self.outgoing) if self.outgoing else (self.voters,)
 
 
@@ -46,7 +49,7 @@ class ConfigurationHistory:
     """Every configuration that was ever in a log. Before the first, `founders` vote. A log is a list of terms."""
 
     def __init__(self, founders):
-        self._founders = VoterSet(founders)
+        self._initial_voters = VoterSet(founders)
         self._entries = []
 
     def record_entries(self, entries):
@@ -65,9 +68,9 @@ class ConfigurationHistory:
         for entry_index, term, voter_set in reversed(self._entries):
             if entry_index <= last_index and log[entry_index - 1] == term:
                 return entry_index, voter_set
-        return 0, self._founders
+        return 0, self._initial_voters
 
-    def active_since(self, log, index):
+    def voter_sets_active_since(self, log, index):
         """Every configuration that has been active in this log since its last index was `index`."""
         first_index, voter_set = self.newest(log, index)
         later_voter_sets = [

@@ -39,7 +39,7 @@ class WatchFrames:
     fact_types = (WatchSubscribed, WatchFrameReceived)
 
     def __init__(self, _view):
-        self.split_frame_count = 0
+        self.partial_revision_frame_count = 0
         """Frames that ended inside a revision."""
         self.stale_progress_mark_count = 0
         """Progress marks below the subscription's position, sent by a node that had not reached it yet."""
@@ -53,14 +53,14 @@ class WatchFrames:
         if fact.result[0] == FRAME_EVENTS:
             _, events, last_revision, has_more = fact.result
             _check_events(subscription, events, last_revision, has_more, fact.watch)
-            self.split_frame_count += has_more
+            self.partial_revision_frame_count += has_more
         else:
             progress_revision = fact.result[1]
             self.stale_progress_mark_count += progress_revision < subscription.complete_revision
-            _check_progress_mark(subscription, progress_revision, fact.watch)
+            _check_progress_notification(subscription, progress_revision, fact.watch)
 
 
-def _check_progress_mark(subscription, progress_revision, watch):
+def _check_progress_notification(subscription, progress_revision, watch):
     if subscription.is_revision_partial and progress_revision >= subscription.revision:
         raise Violation(
             f"{progress_revision} is marked complete before the rest of revision {subscription.revision}: {watch}"

@@ -74,16 +74,16 @@ def _expected_changes(watch, archive):
             events = []
         kind = DELETE if event[VALUE] is None else PUT
         if _matches_watch(watch, event[KEY], kind):
-            events.append(_encode_event(watch, archive, kind, event))
+            events.append(_build_expected_event(watch, archive, kind, event))
     if events:
         yield events[0][1][MOD_REVISION], tuple(events)
 
 
-def _encode_event(watch, archive, kind, event):
-    previous = archive.previous_record(event) if watch.options.prev else None
+def _build_expected_event(watch, archive, kind, event):
+    previous_record = archive.previous_record(event) if watch.options.prev else None
     if watch.options.keys_only:
-        return kind, without_value(event), None if previous is None else without_value(previous)
-    return kind, event, previous
+        return kind, without_value(event), None if previous_record is None else without_value(previous_record)
+    return kind, event, previous_record
 
 
 def check_watches(watches, archive):
@@ -93,11 +93,11 @@ def check_watches(watches, archive):
             raise Violation(
                 f"a watch reached a revision that is not committed, the last is {archive.revision}: {watch}"
             )
-        expected = [change for change in _expected_changes(watch, archive) if change[0] <= watch.revision]
+        expected_changes = [change for change in _expected_changes(watch, archive) if change[0] <= watch.revision]
         _compare_changes(
-            [(change, tuple(map(_event_fields, events))) for change, events in watch.changes], expected, watch
+            [(change, tuple(map(_event_fields, events))) for change, events in watch.changes], expected_changes, watch
         )
-        _check_progress_marks(watch)
+        _check_progress_notifications(watch)
         if watch.error:
             _check_compacted_error(watch, archive)
 
@@ -107,12 +107,12 @@ def _compare_changes(actual, expected, watch):
         if actual_change != expected_change:
             raise Violation(f"change {index} is {actual_change} instead of {expected_change}: {watch}")
     if len(actual) != len(expected):
-        extra_changes = (actual if len(actual) > len(expected) else expected)[min(len(actual), len(expected)) :]
-        problem = "event not in the log" if len(actual) > len(expected) else "event never delivered"
-        raise Violation(f"{problem}: {extra_changes[0]}, {watch}")
+        unmatched_changes = (actual if len(actual) > len(expected) else expected)[min(len(actual), len(expected)) :]
+        mismatch_description = "event not in the log" if len(actual) > len(expected) else "event never delivered"
+        raise Violation(f"{mismatch_description}: {unmatched_changes[0]}, {watch}")
 
 
-def _check_progress_marks(watch):
+def _check_progress_notifications(watch):
     """The events are already verified, so a mark was premature only if an event at or below it came later."""
     for delivered_count, revision in watch.progress_marks:
         if delivered_count < len(watch.changes) and watch.changes[delivered_count][0] <= revision:
@@ -132,7 +132,7 @@ def _check_compacted_error(watch, archive):
         )
 
 
-def have_watches_reached(watches, revision):
+def have_watches_reached_revision(watches, revision):
     """Whether all open watches have reached `revision`."""
     return all(watch.revision >= revision for watch in watches if watch.is_open)
 

@@ -39,11 +39,11 @@ class Callers:
     def __init__(self, link: NodeLink, has_keys: bool) -> None:
         config = link.config
         self._link = link
-        is_local = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
-        self.accepts_passwords = is_local or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
+        listens_on_loopback = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
+        self.accepts_passwords = listens_on_loopback or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
         """Whether clients may send passwords and tokens to this port."""
-        self._anonymous_has_open_access = not has_keys or (is_local and not config.etcd_client_ca_file)
-        self._certificate_has_open_access = not has_keys or config.etcd_certificates_admin
+        self._is_anonymous_admin_by_default = not has_keys or (listens_on_loopback and not config.etcd_client_ca_file)
+        self._is_cert_user_admin_by_default = not has_keys or config.etcd_certificates_admin
         self._client_cache: dict[tuple[Caller, str | None], Client] = {}
 
     def client_for_request(self, exchange: Exchange) -> Client:
@@ -62,7 +62,9 @@ class Callers:
         return client
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:
-        has_open_access = self._anonymous_has_open_access if caller.user is None else self._certificate_has_open_access
+        has_open_access = (
+            self._is_anonymous_admin_by_default if caller.user is None else self._is_cert_user_admin_by_default
+        )
         is_token_ignored = bool(token) and not self.accepts_passwords
         credentials = Credentials(has_open_access, b"" if is_token_ignored else token, (caller.user or "").encode())
         user = pack_caller(credentials.pack(), caller.host.encode())

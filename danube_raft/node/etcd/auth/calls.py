@@ -21,9 +21,9 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv import accounts
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.auth.logins import Logins
-from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, plaintext_error, server_error, with_header
+from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, plaintext_credentials_error, server_error, with_header
 from danube_raft.node.etcd.service import (
-    NODE_USER,
+    INTERNAL_SUPERUSER,
     READ_BARRIER,
     Client,
     NodeRequest,
@@ -32,9 +32,9 @@ from danube_raft.node.etcd.service import (
     serve_coroutine,
 )
 from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_ETCD_NAME_BYTES, TOKEN_SECRET_BYTES
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_FEATURE_LEVEL, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, UNCONFIRMED_FEATURE_LEVEL, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
-from danube_raft.wire.codec import read_as
+from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.passwords import MAX_PASSWORD_BYTES
 from danube_raft.wire.user_operations import (
@@ -71,19 +71,19 @@ _ROLE_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_SUCH_ROLE]
 _ROOT_PERMISSION: Final = PermissionRow(key=b"", range_end=accounts.UNBOUNDED_END, access=FULL_ACCESS)
 
 
-async def _submit_change(client: Client, operation: Operation[Any]) -> WireReply:
+async def _submit_auth_change(client: Client, operation: Operation[Any]) -> WireReply:
     deadline = monotonic() + FEATURE_LEVEL_WAIT_S
     while True:
         try:
             return await client.request(NodeRequest(operation))
         except EtcdError as error:
-            awaits_feature_level = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_FEATURE_LEVEL
-            if not awaits_feature_level or monotonic() >= deadline:
+            is_feature_level_pending = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_FEATURE_LEVEL
+            if not is_feature_level_pending or monotonic() >= deadline:
                 raise
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def _require(client: Client, condition: object, error: tuple[Status, str]) -> None:
+async def _require_valid_argument(client: Client, condition: object, error: tuple[Status, str]) -> None:
     if not condition:
         await client.result(require_admin())
         raise server_error(*error)
@@ -91,12 +91,12 @@ async def _require(client: Client, condition: object, error: tuple[Status, str])
 
 async def _read_users(client: Client, name: str = "") -> tuple[UserListResult, WireReply]:
     reply = await client.request(NodeRequest(UserListOp(name=name), LINEARIZABLE))
-    return UserListOp.read_result(reply[R_RESULT:]), reply
+    return UserListOp.read_result(reply[REPLY_RESULT:]), reply
 
 
 async def _read_roles(client: Client, name: str = "") -> tuple[RoleListResult, WireReply]:
     reply = await client.request(NodeRequest(RoleListOp(name=name), LINEARIZABLE))
-    return RoleListOp.read_result(reply[R_RESULT:]), reply
+    return RoleListOp.read_result(reply[REPLY_RESULT:]), reply
 
 
 def _header_only_response(reply: WireReply) -> Any:
@@ -108,10 +108,10 @@ def _header_only_response(reply: WireReply) -> Any:
 
 
 async def _user_get(request: Any, client: Client) -> Any:
-    listing, reply = await _read_users(client, request.name)
-    if request.name not in listing.users:
+    users_result, reply = await _read_users(client, request.name)
+    if request.name not in users_result.users:
         raise server_error(*_USER_NOT_FOUND_ERROR)
-    return with_header(messages.AuthUserGetResponse(roles=listing.users[request.name]["roles"]), reply)
+    return with_header(messages.AuthUserGetResponse(roles=users_result.users[request.name]["roles"]), reply)
 
 
 async def _user_list(_: Any, client: Client) -> Any:
@@ -120,16 +120,18 @@ async def _user_list(_: Any, client: Client) -> Any:
 
 
 async def _user_delete(request: Any, client: Client) -> Any:
-    await _require(client, request.name, _USER_NOT_FOUND_ERROR)
-    reply = await _submit_change(client, UserRemoveOp(name=request.name))
-    if not UserRemoveOp.read_result(reply[R_RESULT:]).removed_count:
+    await _require_valid_argument(client, request.name, _USER_NOT_FOUND_ERROR)
+    reply = await _submit_auth_change(client, UserRemoveOp(name=request.name))
+    if not UserRemoveOp.read_result(reply[REPLY_RESULT:]).removed_count:
         raise server_error(*_USER_NOT_FOUND_ERROR)
     return _header_only_response(reply)
 
 
-async def _require_names(client: Client, user: str, role: str, empty_role_error: tuple[Status, str]) -> None:
+async def _require_user_and_role_names(
+    client: Client, user: str, role: str, empty_role_error: tuple[Status, str]
+) -> None:
     """Reject an empty user or role name. As in etcd, an unknown user is reported before the role."""
-    await _require(client, user, _USER_NOT_FOUND_ERROR)
+    await _require_valid_argument(client, user, _USER_NOT_FOUND_ERROR)
     if not role:
         await client.result(require_admin())
         listing, _ = await _read_users(client, user)
@@ -137,21 +139,25 @@ async def _require_names(client: Client, user: str, role: str, empty_role_error:
 
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
-    await _require_names(client, request.user, request.role, _ROLE_NOT_FOUND_ERROR)
-    return _header_only_response(await _submit_change(client, UserGrantRoleOp(name=request.user, role=request.role)))
+    await _require_user_and_role_names(client, request.user, request.role, _ROLE_NOT_FOUND_ERROR)
+    return _header_only_response(
+        await _submit_auth_change(client, UserGrantRoleOp(name=request.user, role=request.role))
+    )
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
-    await _require_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
-    return _header_only_response(await _submit_change(client, UserRevokeRoleOp(name=request.name, role=request.role)))
+    await _require_user_and_role_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
+    return _header_only_response(
+        await _submit_auth_change(client, UserRevokeRoleOp(name=request.name, role=request.role))
+    )
 
 
 # ---------------------------------------------------------------- roles
 
 
 async def _role_add(request: Any, client: Client) -> Any:
-    await _require(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
-    return _header_only_response(await _submit_change(client, RoleAddOp(role=request.name)))
+    await _require_valid_argument(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
+    return _header_only_response(await _submit_auth_change(client, RoleAddOp(role=request.name)))
 
 
 async def _role_get(request: Any, client: Client) -> Any:
@@ -159,8 +165,8 @@ async def _role_get(request: Any, client: Client) -> Any:
     if request.role not in listing.roles:
         raise server_error(*_ROLE_NOT_FOUND_ERROR)
     response = messages.AuthRoleGetResponse()
-    for row in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]:
-        permission = read_as(PermissionRow, row)
+    for permission_row in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]:
+        permission = as_named_tuple(PermissionRow, permission_row)
         perm_type = ACCESS_TYPES.index(permission.access)
         response.perm.add(permType=perm_type, key=permission.key, range_end=permission.range_end)
     return with_header(response, reply)
@@ -172,38 +178,40 @@ async def _role_list(_: Any, client: Client) -> Any:
 
 
 async def _role_delete(request: Any, client: Client) -> Any:
-    await _require(client, request.role, _ROLE_NOT_FOUND_ERROR)
-    return _header_only_response(await _submit_change(client, RoleRemoveOp(role=request.role)))
+    await _require_valid_argument(client, request.role, _ROLE_NOT_FOUND_ERROR)
+    return _header_only_response(await _submit_auth_change(client, RoleRemoveOp(role=request.role)))
 
 
-async def _role_grant(request: Any, client: Client) -> Any:
+async def _role_grant_permission(request: Any, client: Client) -> Any:
     perm = request.perm
-    await _require(client, request.HasField("perm"), (Status.INVALID_ARGUMENT, "permission not given"))
-    await _require(client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType"))
-    await _require(client, request.name, _ROLE_NOT_FOUND_ERROR)
+    await _require_valid_argument(client, request.HasField("perm"), (Status.INVALID_ARGUMENT, "permission not given"))
+    await _require_valid_argument(
+        client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType")
+    )
+    await _require_valid_argument(client, request.name, _ROLE_NOT_FOUND_ERROR)
     grant_op = RoleGrantOp(
         role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType]
     )
-    return _header_only_response(await _submit_change(client, grant_op))
+    return _header_only_response(await _submit_auth_change(client, grant_op))
 
 
-async def _role_revoke(request: Any, client: Client) -> Any:
-    await _require(client, request.role, _ROLE_NOT_FOUND_ERROR)
+async def _role_revoke_permission(request: Any, client: Client) -> Any:
+    await _require_valid_argument(client, request.role, _ROLE_NOT_FOUND_ERROR)
     revoke_op = RoleRevokeOp(role=request.role, key=request.key, range_end=request.range_end)
-    return _header_only_response(await _submit_change(client, revoke_op))
+    return _header_only_response(await _submit_auth_change(client, revoke_op))
 
 
 # ---------------------------------------------------------------- the service
 
 
 async def _disable_auth(_: Any, client: Client) -> Any:
-    return _header_only_response(await _submit_change(client, AuthDisableOp()))
+    return _header_only_response(await _submit_auth_change(client, AuthDisableOp()))
 
 
 async def _auth_status(_: Any, client: Client) -> Any:
     """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
     await client.request(READ_BARRIER)
-    reply = await client.request(NodeRequest(StatusOp(), user=None if client.credentials.token else NODE_USER))
+    reply = await client.request(NodeRequest(StatusOp(), user=None if client.credentials.token else INTERNAL_SUPERUSER))
     node_status = parse_status(reply)
     response = messages.AuthStatusResponse(
         enabled=node_status["auth_enabled"], authRevision=node_status["auth_revision"]
@@ -233,33 +241,33 @@ class AuthService:
             "RoleGet": _role_get,
             "RoleList": _role_list,
             "RoleDelete": _role_delete,
-            "RoleGrantPermission": _role_grant,
-            "RoleRevokePermission": _role_revoke,
+            "RoleGrantPermission": _role_grant_permission,
+            "RoleRevokePermission": _role_revoke_permission,
         }
         self.handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             f"/etcdserverpb.Auth/{name}": partial(serve_coroutine, handler)
             for name, handler in handlers_by_method.items()
         }
 
-    def _require_password_transport(self) -> None:
+    def _require_passwords_allowed(self) -> None:
         if not self._accepts_passwords:
-            raise plaintext_error()
+            raise plaintext_credentials_error()
 
     async def _enable_auth(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
-        self._require_password_transport()
-        return _header_only_response(await _submit_change(client, AuthEnableOp()))
+        self._require_passwords_allowed()
+        return _header_only_response(await _submit_auth_change(client, AuthEnableOp()))
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
         if request.ByteSize() > MAX_LOGIN_REQUEST_BYTES:
             raise server_error(*_LOGIN_FAILED_ERROR)
         name = request.name if len(request.name.encode()) <= MAX_ETCD_NAME_BYTES else ""
-        reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=NODE_USER))
-        login = UserLoginOp.read_result(reply[R_RESULT:])
+        reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=INTERNAL_SUPERUSER))
+        login = UserLoginOp.read_result(reply[REPLY_RESULT:])
         credentials = client.credentials
         if not login.auth_enabled and (credentials.has_open_access or credentials.name):
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
-        self._require_password_transport()
+        self._require_passwords_allowed()
         has_token = login.token is not None and hmac.compare_digest(login.token, credentials.token)
         if not await self._password_verifier.verify(
             client.host, name, request.password.encode(), login.password_hash, has_token
@@ -268,24 +276,24 @@ class AuthService:
         return with_header(messages.AuthenticateResponse(token=login.token), reply)
 
     async def _user_add(self, request: Any, client: Client) -> Any:
-        await _require(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
+        await _require_valid_argument(client, request.name, (Status.INVALID_ARGUMENT, "user name is empty"))
         password_hash = None if request.options.no_password else await self._password_hash(request, client)
         create_op = UserCreateOp(
             name=request.name, password_hash=password_hash, secret=secrets.token_bytes(TOKEN_SECRET_BYTES)
         )
-        return _header_only_response(await _submit_change(client, create_op))
+        return _header_only_response(await _submit_auth_change(client, create_op))
 
     async def _change_password(self, request: Any, client: Client) -> Any:
-        await _require(client, request.name, _USER_NOT_FOUND_ERROR)
+        await _require_valid_argument(client, request.name, _USER_NOT_FOUND_ERROR)
         # As in etcd, no password matches after a change to the empty password.
         is_password_empty = not (request.password or request.hashedPassword)
         password_hash = b"" if is_password_empty else await self._password_hash(request, client)
         token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
         change_op = UserPasswordOp(name=request.name, password_hash=password_hash, secret=token_secret)
-        return _header_only_response(await _submit_change(client, change_op))
+        return _header_only_response(await _submit_auth_change(client, change_op))
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
-        self._require_password_transport()
+        self._require_passwords_allowed()
         password = request.password.encode()
         if len(password) > MAX_PASSWORD_BYTES:
             raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {MAX_PASSWORD_BYTES} bytes")

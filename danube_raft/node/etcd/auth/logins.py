@@ -35,9 +35,9 @@ T = TypeVar("T")
 
 HASH_THREAD_COUNT: Final = max(1, min(4, len(os.sched_getaffinity(0)) // 2))
 """At most half of the CPUs hash, so that logins cannot starve the node."""
-UNTHROTTLED_FAILURES: Final = 5
+FAILURES_BEFORE_THROTTLING: Final = 5
 GUESS_INTERVAL_S: Final = 0.5
-"""After `UNTHROTTLED_FAILURES`, a queue gets one new guess per this interval."""
+"""After `FAILURES_BEFORE_THROTTLING`, a queue gets one new guess per this interval."""
 FAILURE_EXPIRY_S: Final = 2 * GUESS_INTERVAL_S
 """Longer than `GUESS_INTERVAL_S`, so that a queue stays slow while the guesses continue."""
 MAX_LOGIN_QUEUE_LENGTH: Final = 1_000
@@ -60,25 +60,25 @@ class _KeyedQueues:
     def __init__(self, length_max: int) -> None:
         self._length_max = length_max
         self._locks: dict[Hashable, asyncio.Lock] = {}
-        self._lengths: dict[Hashable, int] = {}
+        self._queue_length_by_key: dict[Hashable, int] = {}
         self._total_length = 0
 
     @asynccontextmanager
-    async def wait_for_head(self, key: Hashable) -> AsyncIterator[None]:
+    async def wait_until_first_in_queue(self, key: Hashable) -> AsyncIterator[None]:
         """Wait for the head of a queue. Raises EtcdError if the queue is full."""
-        length = self._lengths.get(key, 0)
+        length = self._queue_length_by_key.get(key, 0)
         if length >= self._length_max or (length and self._total_length >= MAX_QUEUED_LOGINS):
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
-        self._lengths[key] = length + 1
+        self._queue_length_by_key[key] = length + 1
         self._total_length += 1
         try:
             async with self._locks.setdefault(key, asyncio.Lock()):
                 yield
         finally:
             self._total_length -= 1
-            self._lengths[key] -= 1
-            if not self._lengths[key]:
-                del self._lengths[key], self._locks[key]
+            self._queue_length_by_key[key] -= 1
+            if not self._queue_length_by_key[key]:
+                del self._queue_length_by_key[key], self._locks[key]
 
 
 class Logins:
@@ -92,7 +92,7 @@ class Logins:
         """By throttle key (host, user, has a token): the failure count. One expires every `FAILURE_EXPIRY_S`."""
         self._result_cache: OrderedDict[bytes, bool] = OrderedDict()
         """By keyed digest of user, hash and password; the least recently used first. A new password has a new hash."""
-        self._cache_hash_key = secrets.token_bytes(32)
+        self._result_cache_secret = secrets.token_bytes(32)
         self._log_rate_limiter = LogRateLimiter(log, "%d more logins failed")
 
     async def hash(self, host: str, password: bytes) -> bytes:
@@ -104,9 +104,11 @@ class Logins:
     ) -> bool:
         """Whether a password matches the user's hash. Raises EtcdError if too many logins wait."""
         throttle_key = host, user, has_token
-        cache_key = hashlib.blake2b(repr((user, password_hash, password)).encode(), key=self._cache_hash_key).digest()
-        async with self._login_queues.wait_for_head(throttle_key):
-            if self._failure_counts.get(throttle_key, 0) >= UNTHROTTLED_FAILURES:
+        cache_key = hashlib.blake2b(
+            repr((user, password_hash, password)).encode(), key=self._result_cache_secret
+        ).digest()
+        async with self._login_queues.wait_until_first_in_queue(throttle_key):
+            if self._failure_counts.get(throttle_key, 0) >= FAILURES_BEFORE_THROTTLING:
                 await asyncio.sleep(GUESS_INTERVAL_S)
             if cache_key in self._result_cache:
                 self._result_cache.move_to_end(cache_key)
@@ -124,18 +126,18 @@ class Logins:
 
     def _count_failure(self, throttle_key: Hashable) -> None:
         if throttle_key not in self._failure_counts:
-            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_failure, throttle_key)
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._decrement_failure_count, throttle_key)
         self._failure_counts[throttle_key] = min(
-            self._failure_counts.get(throttle_key, 0) + 1, 2 * UNTHROTTLED_FAILURES
+            self._failure_counts.get(throttle_key, 0) + 1, 2 * FAILURES_BEFORE_THROTTLING
         )
 
-    def _expire_failure(self, throttle_key: Hashable) -> None:
+    def _decrement_failure_count(self, throttle_key: Hashable) -> None:
         self._failure_counts[throttle_key] -= 1
         if self._failure_counts[throttle_key]:
-            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._expire_failure, throttle_key)
+            asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._decrement_failure_count, throttle_key)
         else:
             del self._failure_counts[throttle_key]
 
     async def _run_in_thread(self, host: str, function: Callable[[], T]) -> T:
-        async with self._hash_queues_by_host.wait_for_head(host):
+        async with self._hash_queues_by_host.wait_until_first_in_queue(host):
             return await asyncio.get_running_loop().run_in_executor(self._thread_pool, function)

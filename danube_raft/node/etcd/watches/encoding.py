@@ -62,7 +62,7 @@ def encode_watch_id(watch_id: int) -> bytes:
 
 
 @_cache_last_result
-def charged_credit(events: Sequence[WireEvent]) -> int:
+def max_flow_control_bytes(events: Sequence[WireEvent]) -> int:
     """Upper bound of the credit that the node has charged for a frame with these events."""
     return ENVELOPE_OVERHEAD_BYTES + sum(map(event_bytes, events))
 

@@ -21,17 +21,17 @@ from typing import Final
 
 from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
 from danube_raft.node.transport.node_link import NodeLink
-from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS, WireReply
+from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, REPLY_STATUS, WireReply
 from danube_raft.wire.limits import MAX_WATCH_POSITIONS
 from danube_raft.wire.watch_operations import WatchPositionsOp
 
-MAX_WAITING_REQUESTS: Final = 1_000
+MAX_WAITING_PROGRESS_REQUESTS: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
 MAX_QUERY_ATTEMPTS: Final = 5
 """Queries for one progress request. A query is repeated if an event or a new watch has overtaken its result."""
 
 
-class _PositionQuery:
+class _WatchProgressQuery:
     """Fetches the positions of watches.
 
     `on_synced` gets those of each response that have caught up, with the store's revision.
@@ -62,9 +62,9 @@ class _PositionQuery:
 
     def _receive(self, batch: list[RangeWatch], query: WatchPositionsOp, reply: WireReply) -> None:
         self._in_flight_count -= 1
-        if not reply[R_STATUS]:
-            revision = reply[R_REVISION]
-            positions = zip(batch, query.watches, query.read_result(reply[R_RESULT:]).revisions, strict=True)
+        if not reply[REPLY_STATUS]:
+            revision = reply[REPLY_REVISION]
+            positions = zip(batch, query.watches, query.read_result(reply[REPLY_RESULT:]).revisions, strict=True)
             self._on_synced(
                 [
                     watch
@@ -82,7 +82,7 @@ class ProgressNotifier:
 
     def __init__(self, stream: WatchOwner) -> None:
         self._stream = stream
-        self._on_demand_query = _PositionQuery(self._record_synced_watches, self._respond)
+        self._on_demand_query = _WatchProgressQuery(self._record_synced_watches, self._respond)
         self._waiting_request_count = self._active_request_count = 0
         """The numbers of requests for the next query and for the running one.
 
@@ -92,8 +92,8 @@ class ProgressNotifier:
         self._queried_watches: list[RangeWatch] = []
         self._synced_revisions: dict[RangeWatch, int] = {}
         """The results of the running query."""
-        self._periodic_query = _PositionQuery(self._notify, self.notify_if_due)
-        self._subscribers: dict[RangeWatch, None] = {}
+        self._periodic_query = _WatchProgressQuery(self._notify, self.notify_if_due)
+        self._subscribed_watches: dict[RangeWatch, None] = {}
         """An ordered set."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_notification_due = False
@@ -102,7 +102,7 @@ class ProgressNotifier:
 
     def request(self) -> None:
         """Serve a progress request."""
-        self._waiting_request_count = min(self._waiting_request_count + 1, MAX_WAITING_REQUESTS)
+        self._waiting_request_count = min(self._waiting_request_count + 1, MAX_WAITING_PROGRESS_REQUESTS)
         if not self._on_demand_query.is_running:
             self._serve_waiting_requests()
 
@@ -113,13 +113,15 @@ class ProgressNotifier:
             0,
         )
         if self._active_request_count:
-            self._query_positions()
+            self._query_watch_progress()
 
-    def _query_positions(self) -> None:
+    def _query_watch_progress(self) -> None:
         self._query_attempts += 1
         # A new watch whose start is still queued counts as created after this request.
         self._queried_watches = [
-            watch for watch in self._stream.watches_by_id.values() if watch.node_watch_id or watch.is_created
+            watch
+            for watch in self._stream.watches_by_id.values()
+            if watch.node_watch_id or watch.was_create_response_sent
         ]
         self._on_demand_query.start(self._stream.client.user, self._queried_watches)
 
@@ -138,14 +140,14 @@ class ProgressNotifier:
             if all(
                 watch in synced_revisions and watch.can_report_progress(revision)
                 for watch in watches_by_id.values()
-                if watch.is_created
+                if watch.was_create_response_sent
             ):
                 for _ in range(self._active_request_count):
                     self._stream.send(revision)
                 for watch in queried_watches:
                     watch.min_progress_revision = max(watch.min_progress_revision, revision)
             elif self._query_attempts < MAX_QUERY_ATTEMPTS:
-                self._query_positions()
+                self._query_watch_progress()
         if not self._on_demand_query.is_running:
             self._serve_waiting_requests()
 
@@ -153,14 +155,14 @@ class ProgressNotifier:
 
     def subscribe(self, watch: RangeWatch) -> None:
         """Notify this watch after each interval in which it had no events."""
-        self._subscribers[watch] = None
+        self._subscribed_watches[watch] = None
         if self._timer is None:
             self._schedule_next_tick(asyncio.get_running_loop().time())
 
     def unsubscribe(self, watch: RangeWatch) -> None:
         """Stop the notifications of this watch, if it has any."""
-        self._subscribers.pop(watch, None)
-        if not self._subscribers and self._timer is not None:
+        self._subscribed_watches.pop(watch, None)
+        if not self._subscribed_watches and self._timer is not None:
             self._timer.cancel()
             self._timer, self._is_notification_due = None, False
 
@@ -185,12 +187,14 @@ class ProgressNotifier:
         if not self._is_notification_due or self._stream.has_unread_responses or self._periodic_query.is_running:
             return
         self._is_notification_due = False
-        self._periodic_query.start(self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle])
-        for watch in self._subscribers:
+        self._periodic_query.start(
+            self._stream.client.user, [watch for watch in self._subscribed_watches if watch.is_idle]
+        )
+        for watch in self._subscribed_watches:
             watch.is_idle = True
 
     def _notify(self, watches: list[RangeWatch], revision: int) -> None:
         for watch in watches:
-            if watch in self._subscribers and watch.can_report_progress(revision):
+            if watch in self._subscribed_watches and watch.can_report_progress(revision):
                 watch.min_progress_revision = revision
                 self._stream.write(revision, watch.encoded_id)

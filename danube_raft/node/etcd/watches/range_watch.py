@@ -20,20 +20,20 @@ from typing import Any, Final, Protocol
 from danube_raft.errors import Compacted, Unauthenticated
 from danube_raft.kv.events import event_revision
 from danube_raft.node.etcd.records import (
-    DENIAL_CODES,
+    ACCESS_DENIED_CODES,
     LOGIN_ERRORS,
     NON_RETRYABLE_STATUSES,
     to_range_end,
     translate_error,
     truncate_range_bound,
 )
-from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, NODE_USER, READ_BARRIER, Client
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.node.etcd.watches import encoding
 from danube_raft.node.etcd.watches.starts import WatchStarts
 from danube_raft.wire.client import (
-    R_RESULT,
-    R_REVISION,
-    R_STATUS,
+    REPLY_RESULT,
+    REPLY_REVISION,
+    REPLY_STATUS,
     EventsFrame,
     ProgressFrame,
     WireReply,
@@ -104,7 +104,7 @@ class RangeWatch:
         """Its id at the node; 0: the node has no such watch now."""
         self.is_starting = False
         """Whether its start is queued or in flight."""
-        self.is_created = False
+        self.was_create_response_sent = False
         """Whether the response to its create request was sent."""
         self.is_idle = True
         """Whether it has sent no events in this interval of the progress notifications."""
@@ -125,13 +125,13 @@ class RangeWatch:
         self._is_replaying = False
         """Whether events up to `_store_revision_at_open` may still arrive."""
         self._is_closed = False
-        self._has_passed_barrier = False
+        self._has_passed_read_barrier = False
         """Whether the node has passed a barrier since the create request, so that a denial is final."""
-        self._frames_before_created: list[WireReply] = []
+        self._frames_awaiting_create_response: list[WireReply] = []
         """Frames that wait for `created`. The credit limits them."""
         self._unsent_events: list[WireEvent] = []
         """Events that have arrived and were not sent yet."""
-        self._unreturned_credit = 0
+        self._pending_window_update_bytes = 0
         """Credit that has not been returned to the node yet."""
         self._retry_timer: asyncio.TimerHandle | None = None
 
@@ -142,7 +142,7 @@ class RangeWatch:
         self.is_starting = True
         self._stream.start_limiter.add(self._stream, self)
 
-    def _finish_start(self) -> None:
+    def _release_start_limiter_slot(self) -> None:
         self.is_starting = False
         self._stream.start_limiter.finish(self._stream, self)
 
@@ -150,22 +150,22 @@ class RangeWatch:
         """See Startable."""
         client = self._stream.client
         operation = self._operation._replace(from_revision=self._next_revision or None)
-        self._unreturned_credit = self._store_revision_at_open = 0
+        self._pending_window_update_bytes = self._store_revision_at_open = 0
         self.link = client.link.link_for_watch()
         self.node_watch_id = self.link.watch(client.user, operation.declaration.name, operation, self._receive)
 
-    def _restart_after_barrier(self) -> None:
+    def _restart_after_read_barrier(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
 
         def on_barrier(reply: WireReply) -> None:
-            if reply[R_STATUS]:
+            if reply[REPLY_STATUS]:
                 self._restart_later()
             elif not self._is_closed:
-                self._has_passed_barrier = True
+                self._has_passed_read_barrier = True
                 self.start()
 
         self._stream.client.link.request(
-            NODE_USER,
+            INTERNAL_SUPERUSER,
             READ_BARRIER.operation.declaration.name,
             READ_BARRIER.operation,
             on_barrier,
@@ -180,18 +180,18 @@ class RangeWatch:
             self._retry_timer.cancel()
         self._send_one_way(WatchCancelOp(watch=self.node_watch_id))
         self._unregister()
-        self._finish_start()
+        self._release_start_limiter_slot()
 
     def _unregister(self) -> None:
         self.link.remove_watch(self.node_watch_id)
         self.node_watch_id = 0
 
-    def return_credit(self) -> None:
+    def send_flow_control_credit(self) -> None:
         """Return credit after the client has read all events. It is batched, because a request per frame would cost as
         much as the frame."""
-        if self._unreturned_credit >= CREDIT_RETURN_THRESHOLD_BYTES:
-            credit, self._unreturned_credit = self._unreturned_credit, 0
-            self._send_one_way(WatchCreditOp(watch=self.node_watch_id, credit_bytes=credit))
+        if self._pending_window_update_bytes >= CREDIT_RETURN_THRESHOLD_BYTES:
+            credit_bytes, self._pending_window_update_bytes = self._pending_window_update_bytes, 0
+            self._send_one_way(WatchCreditOp(watch=self.node_watch_id, credit_bytes=credit_bytes))
 
     def _send_one_way(self, operation: WatchCancelOp | WatchCreditOp) -> None:
         if self.node_watch_id:
@@ -200,14 +200,14 @@ class RangeWatch:
     # ---------------------------------------------------------------- the response to the create request
 
     @property
-    def can_send_created(self) -> bool:
+    def can_send_create_response(self) -> bool:
         """Whether the response to the create request is known."""
-        return bool(self._frames_before_created) or self._is_closed
+        return bool(self._frames_awaiting_create_response) or self._is_closed
 
-    def send_created(self) -> None:
+    def send_create_response(self) -> None:
         """Send the response to the create request, then the frames that have waited for it."""
-        buffered_frames, self._frames_before_created = self._frames_before_created, []
-        self.is_created = True
+        buffered_frames, self._frames_awaiting_create_response = self._frames_awaiting_create_response, []
+        self.was_create_response_sent = True
         if self._is_closed:
             self._stream.send(watch_id=self.id, created=True)
             return
@@ -217,7 +217,7 @@ class RangeWatch:
             self._stream.send(**rejection_fields(reason))
             return
         self._stream.were_credentials_accepted = True
-        self._stream.write(first_frame[R_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
+        self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
             self._process_frame(reply)
 
@@ -225,44 +225,48 @@ class RangeWatch:
 
     def _receive(self, reply: WireReply) -> None:
         if self.is_starting:
-            self._finish_start()
-        if reply[R_STATUS]:
+            self._release_start_limiter_slot()
+        if reply[REPLY_STATUS]:
             self._unregister()
             if self._needs_new_login(reply):
                 self._stream.close_to_force_login(translate_error(reply).text)
                 return
-        if self.is_created:
+        if self.was_create_response_sent:
             self._process_frame(reply)
-        elif reply[R_STATUS] in DENIAL_CODES and not self._frames_before_created and not self._has_passed_barrier:
-            self._restart_after_barrier()
         elif (
-            not self._frames_before_created
-            and reply[R_STATUS] not in (0, Compacted.code)
+            reply[REPLY_STATUS] in ACCESS_DENIED_CODES
+            and not self._frames_awaiting_create_response
+            and not self._has_passed_read_barrier
+        ):
+            self._restart_after_read_barrier()
+        elif (
+            not self._frames_awaiting_create_response
+            and reply[REPLY_STATUS] not in (0, Compacted.code)
             and not self._cancel_reason(reply)
         ):
             self._restart_later()
         else:
-            self._frames_before_created.append(reply)
+            self._frames_awaiting_create_response.append(reply)
             self._stream.send_queued_responses()
 
     def _needs_new_login(self, reply: WireReply) -> bool:
         """Whether the credentials of the call were valid, and no longer are."""
         return (
-            reply[R_STATUS] == Unauthenticated.code
+            reply[REPLY_STATUS] == Unauthenticated.code
             and self._stream.were_credentials_accepted
             and translate_error(reply).details in LOGIN_ERRORS
         )
 
     def _process_frame(self, reply: WireReply) -> None:
-        if reply[R_STATUS]:
+        if reply[REPLY_STATUS]:
             self._cancel_or_restart(reply)
-        elif isinstance(frame := read_watch_frame(reply[R_RESULT:]), EventsFrame):
+        elif isinstance(frame := read_watch_frame(reply[REPLY_RESULT:]), EventsFrame):
             self._on_events(frame)
         else:
-            self._on_progress_mark(frame, reply[R_REVISION])
+            self._on_progress_frame(frame, reply[REPLY_REVISION])
 
-    def _on_progress_mark(self, mark: ProgressFrame, store_revision: int) -> None:
-        revision, compaction_revision = mark.revision, mark.compaction_revision
+    def _on_progress_frame(self, progress_frame: ProgressFrame, store_revision: int) -> None:
+        revision, compaction_revision = progress_frame.revision, progress_frame.compaction_revision
         if not self._store_revision_at_open:
             self._store_revision_at_open = store_revision
             self._oldest_revision = compaction_revision + 1 if compaction_revision < store_revision else 0
@@ -272,7 +276,7 @@ class RangeWatch:
 
     def _on_events(self, frame: EventsFrame) -> None:
         # The node has charged at most this much. If less were returned, the watch would eventually stall.
-        self._unreturned_credit += encoding.charged_credit(frame.events)
+        self._pending_window_update_bytes += encoding.max_flow_control_bytes(frame.events)
         # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for
         # the mark.
         if self._is_replaying:
@@ -284,20 +288,20 @@ class RangeWatch:
         if self._stream.has_unread_responses:
             self._stream.watches_awaiting_credit.add(self)
         else:
-            self.return_credit()
+            self.send_flow_control_credit()
 
     def can_report_progress(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
         if self._unsent_events and event_revision(self._unsent_events[0]) <= revision:
             return False
-        return self.is_created and self.min_progress_revision <= revision
+        return self.was_create_response_sent and self.min_progress_revision <= revision
 
     def _send_events(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
         events, self._unsent_events = self._unsent_events, []
         if events and event_revision(events[-1]) > revision:
-            complete_count = bisect_right(events, revision, key=event_revision)
-            events, self._unsent_events = events[:complete_count], events[complete_count:]
+            sendable_event_count = bisect_right(events, revision, key=event_revision)
+            events, self._unsent_events = events[:sendable_event_count], events[sendable_event_count:]
         if not events:
             return
         self.min_progress_revision, self.is_idle = revision, False
@@ -318,7 +322,7 @@ class RangeWatch:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
         self._unsent_events = []
-        if reply[R_STATUS] == Compacted.code:
+        if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1
             self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest_revision)
@@ -334,10 +338,10 @@ class RangeWatch:
 
     def _cancel_reason(self, reply: WireReply) -> str:
         """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
-        if not reply[R_STATUS]:
+        if not reply[REPLY_STATUS]:
             return ""
         error = self._stream.client.translate_error(reply)
-        if error.code in DENIAL_CODES:
+        if error.code in ACCESS_DENIED_CODES:
             # Clients compare this with the text of the gRPC error in Go.
             return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.text}"
         return error.text if error.status in NON_RETRYABLE_STATUSES else ""

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 MAX_STARTS_IN_FLIGHT: Final = 100
 
 
-class Startable(Protocol):
+class StartableWatch(Protocol):
     """A watch whose start can be queued."""
 
     def send_start(self) -> None:
@@ -27,13 +27,13 @@ class WatchStarts:
     """The starts on one link to the node, queued and in flight."""
 
     def __init__(self) -> None:
-        self._starting_watches: set[Startable] = set()
-        self._queues_by_call: OrderedDict[object, OrderedDict[Startable, None]] = OrderedDict()
+        self._starting_watches: set[StartableWatch] = set()
+        self._queues_by_call: OrderedDict[object, OrderedDict[StartableWatch, None]] = OrderedDict()
         """By call, and never empty. The first call is next."""
         self.queued_count = 0
         """The number of watches in all queues."""
 
-    def add(self, call: object, watch: Startable) -> None:
+    def add(self, call: object, watch: StartableWatch) -> None:
         """Start a watch now, or queue it if the window is full."""
         if len(self._starting_watches) < MAX_STARTS_IN_FLIGHT:
             self._send(watch)
@@ -43,11 +43,11 @@ class WatchStarts:
         self._queues_by_call[call][watch] = None
         self.queued_count += 1
 
-    def drop_queue(self, call: object) -> None:
+    def drop_queued_watches(self, call: object) -> None:
         """Forget the queued starts of a call that has ended."""
         self.queued_count -= len(self._queues_by_call.pop(call, ()))
 
-    def finish(self, call: object, watch: Startable) -> None:
+    def finish(self, call: object, watch: StartableWatch) -> None:
         """Forget the start of this watch, if there is one, and send the next start."""
         if watch in self._starting_watches:
             self._starting_watches.remove(watch)
@@ -67,16 +67,16 @@ class WatchStarts:
                 self._queues_by_call[call] = queue
             self._send(watch)
 
-    def _send(self, watch: Startable) -> None:
+    def _send(self, watch: StartableWatch) -> None:
         self._starting_watches.add(watch)
         watch.send_start()
 
 
-_STARTS_BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
+_START_LIMITER_BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
 
 
-def starts_for_link(link: object) -> WatchStarts:
+def start_limiter_for_link(link: object) -> WatchStarts:
     """The starts of all clients that share this link."""
-    if link not in _STARTS_BY_LINK:
-        _STARTS_BY_LINK[link] = WatchStarts()
-    return _STARTS_BY_LINK[link]
+    if link not in _START_LIMITER_BY_LINK:
+        _START_LIMITER_BY_LINK[link] = WatchStarts()
+    return _START_LIMITER_BY_LINK[link]

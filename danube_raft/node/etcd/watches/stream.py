@@ -21,7 +21,7 @@ from danube_raft.node.etcd.service import Client
 from danube_raft.node.etcd.watches.encoding import encode_header
 from danube_raft.node.etcd.watches.progress import ProgressNotifier
 from danube_raft.node.etcd.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields
-from danube_raft.node.etcd.watches.starts import starts_for_link
+from danube_raft.node.etcd.watches.starts import start_limiter_for_link
 
 MAX_WATCHES_PER_CALL: Final = 20_000
 """Maximum watches per call. The Go client multiplexes all its watches on one call."""
@@ -48,7 +48,7 @@ class WatchStream:
     def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
-        self.start_limiter = starts_for_link(client.link)
+        self.start_limiter = start_limiter_for_link(client.link)
         self.watches_by_id: dict[int, RangeWatch] = {}
         self.watches_awaiting_credit: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
@@ -121,9 +121,9 @@ class WatchStream:
             if isinstance(head, dict):
                 queue.popleft()
                 self.send(**head)
-            elif head.can_send_created:
+            elif head.can_send_create_response:
                 queue.popleft()
-                head.send_created()
+                head.send_create_response()
             else:
                 return
 
@@ -158,12 +158,12 @@ class WatchStream:
         """Called when all responses have been sent."""
         self.has_unread_responses = False
         while self.watches_awaiting_credit:
-            self.watches_awaiting_credit.pop().return_credit()
+            self.watches_awaiting_credit.pop().send_flow_control_credit()
         self._progress_notifier.notify_if_due()
 
     def close(self) -> None:
         """Close all watches, because the call is over."""
-        self.start_limiter.drop_queue(self)
+        self.start_limiter.drop_queued_watches(self)
         for watch in list(self.watches_by_id.values()):
             self.remove(watch)
         self._response_queue.clear()
