@@ -14,7 +14,7 @@ from danube_raft.client.aio import leadership as async_leadership
 from danube_raft.client.core import leader_view
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.leader_view import LONG_POLL_MS, STATE_VALIDITY_MS, LeaderView
-from danube_raft.client.core.link import OwnerProcess
+from danube_raft.client.core.link import ForkGuard
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.sync import leadership
 from danube_raft.wire import client as wire
@@ -34,7 +34,7 @@ def test_cached_leader_becomes_unknown_three_seconds_after_last_poll(monkeypatch
     """The view expires even if the polling thread is stuck."""
     now = 100.0
     monkeypatch.setattr(leader_view, "now_ms", lambda: now)
-    view = LeaderView("a:1", OwnerProcess())
+    view = LeaderView("a:1", ForkGuard())
     poll = Call(ClientSession(), *view._build_poll_request(), now, STATE_VALIDITY_MS, single_attempt=True)
     assert poll.next_attempt(now) is not None
     poll.on_sent(now)

@@ -18,7 +18,7 @@ from real_node import RealNode, run_command, until
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import lease as async_lease
 from danube_raft.client.aio import pool as async_pool
-from danube_raft.client.core.link import OwnerProcess
+from danube_raft.client.core.link import ForkGuard
 
 LIMIT_S = 20.0
 
@@ -69,7 +69,7 @@ class SlowStore:
     """A stub of a store whose lease renewals are slow."""
 
     def __init__(self):
-        self._pool = SimpleNamespace(owner=OwnerProcess(), check_loop=lambda: None, revoke_tasks={})
+        self._pool = SimpleNamespace(owner=ForkGuard(), check_loop=lambda: None, revoke_tasks={})
         self._timeout_ms = 5_000
         self.renewed = asyncio.Event()
 

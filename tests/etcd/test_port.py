@@ -159,7 +159,7 @@ def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_
 
     async def run():
         link = FakeLink()
-        router = front.EtcdRouter(link, has_keys=False)
+        router = front.EtcdRouter(link, has_cluster_key=False)
         client = Client(router.serve)
         stream_id = client.request(b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False)
         router.leader_changed(False)
@@ -175,7 +175,7 @@ def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_
 
 @pytest.mark.parametrize(("path", "status"), [("/version", "200"), ("/v3/unknown", "404")])
 def test_plain_http_response_waits_for_end_of_request_body(path, status):
-    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_cluster_key=False).serve)
     stream_id = client.request(b"{", tuple((dict(REQUEST) | {":path": path}).items()), end=False)
     assert client.resets() == {}
     client.h2.send_data(stream_id, b"}", end_stream=True)
@@ -196,7 +196,7 @@ class FakeNodeCall:
 
     def __init__(self, path):
         self.link = FakeLink()
-        self.router = front.EtcdRouter(self.link, has_keys=False)
+        self.router = front.EtcdRouter(self.link, has_cluster_key=False)
         self.client = Client(self.router.serve)
         self.method = messages.METHODS[path]
         self.stream_id = self.client.request(headers=tuple((dict(REQUEST) | {":path": path}).items()), end=False)

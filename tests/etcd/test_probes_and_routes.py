@@ -90,7 +90,7 @@ def test_node_without_quorum_is_live_but_not_ready(cluster):
 )
 async def test_livez_passes_if_node_rejects_read_and_fails_if_it_times_out(path, error, status):
     link = FakeLink()
-    client = Client(front.EtcdRouter(link, has_keys=False).serve)
+    client = Client(front.EtcdRouter(link, has_cluster_key=False).serve)
     stream_id = send_request(client, path, **{":method": "GET"})
     send_replies(SimpleNamespace(link=link), error_reply(error))
     client.step()
@@ -98,7 +98,7 @@ async def test_livez_passes_if_node_rejects_read_and_fails_if_it_times_out(path,
 
 
 async def test_json_stream_requiring_leader_fails_on_leader_loss():
-    router = front.EtcdRouter(FakeLink(), has_keys=False)
+    router = front.EtcdRouter(FakeLink(), has_cluster_key=False)
     client = Client(router.serve)
     stream_id = send_request(client, "/v3/lease/keepalive", b'{"ID": 1}', **{"grpc-metadata-hasleader": "true"})
     router._fail_calls_needing_leader()
@@ -115,7 +115,7 @@ def test_json_call_fails_at_its_deadline(address):
 
 
 async def test_deadline_timer_is_cancelled_when_call_closes():
-    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_cluster_key=False).serve)
     stream_id = send_request(client, "/v3/kv/range", end=False, **{"grpc-timeout": "1H"})
     timer = client.server.streams[stream_id].deadline_timer
     client.server.connection_lost()
@@ -191,7 +191,7 @@ def client_with_certificate(user, is_admin=False, text=b"up 1\n"):
     """A client with this name in its certificate, at a port with authentication enabled."""
     link = FakeLink()
     link.config = replace(link.config, etcd_client_ca_file="ca.pem", etcd_certificates_admin=is_admin)
-    router = front.EtcdRouter(link, has_keys=True, metrics=lambda on_metrics: on_metrics(text))
+    router = front.EtcdRouter(link, has_cluster_key=True, metrics=lambda on_metrics: on_metrics(text))
     client = Client(router.serve)
     client.server.caller = Caller(user, "host")
     return link, router, client
@@ -245,7 +245,7 @@ def test_unavailable_metrics_return_503():
     ids=lambda value: value[:30],
 )
 def test_unsupported_method_fails_early_with_reason(path, text):
-    client = Client(front.EtcdRouter(FakeLink(), has_keys=False).serve)
+    client = Client(front.EtcdRouter(FakeLink(), has_cluster_key=False).serve)
     _, _, trailers, has_ended = client.response(
         send_request(client, path, end=False, **{"content-type": "application/grpc"})
     )

@@ -26,7 +26,7 @@ from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import Link, OwnerProcess, now_ms
+from danube_raft.client.core.link import ForkGuard, Link, now_ms
 from danube_raft.client.core.multiplexer import PendingCall
 from danube_raft.client.core.operation import estimate_size
 from danube_raft.client.core.pipeline import Pipeline
@@ -66,7 +66,7 @@ class AsyncPool:
     def __init__(self, keyring: Keyring) -> None:
         self.channel = AsyncChannel(keyring)
         self.session = ClientSession()
-        self.owner = OwnerProcess()
+        self.owner = ForkGuard()
         self._discovery_lock = asyncio.Lock()
         """Held by the request that performs cluster discovery."""
         self._event_loop_binding_lock = threading.Lock()

@@ -14,7 +14,7 @@ from weakref import finalize
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.pool import AsyncPool
-from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, OwnerProcess, Steps, Wait, now_ms, yield_control
+from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, ForkGuard, Steps, Wait, now_ms, yield_control
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 
@@ -147,7 +147,7 @@ class AsyncWatch:
         return None if self._closed else self._connection
 
 
-def _release_connection(owner: OwnerProcess, connection: WatchConnection) -> None:
+def _release_connection(owner: ForkGuard, connection: WatchConnection) -> None:
     """Close the sockets of a garbage-collected watch, unless they belong to the parent process."""
     if not owner.is_forked:
         connection.release()

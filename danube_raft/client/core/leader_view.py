@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import OwnerProcess, now_ms
+from danube_raft.client.core.link import ForkGuard, now_ms
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 from danube_raft.wire.codec import WireArray
 
@@ -39,7 +39,7 @@ class Leadership(NamedTuple):
 class LeaderView:
     """The state learned from polling one node. Reading the properties sends no request."""
 
-    def __init__(self, endpoint: str, owner: OwnerProcess) -> None:
+    def __init__(self, endpoint: str, owner: ForkGuard) -> None:
         (self._endpoint,) = Endpoints((endpoint,)).addresses
         self._owner_process = owner
         self._closed = False

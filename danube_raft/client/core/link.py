@@ -84,8 +84,8 @@ def poll_timeout_ms(remaining_ms: float) -> int:
 FORKED_MESSAGE = "the store was opened before a fork: open a new store in the child process"
 
 
-class OwnerProcess:
-    """The process that opened a store or handle.
+class ForkGuard:
+    """Records the process that opened a store or handle, to detect use after a fork.
 
     A ZeroMQ socket does not survive a fork, and two processes with one session would receive each other's replies. So
     a child process must not use or release what it inherited.

@@ -23,7 +23,7 @@ import zmq
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
-from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
+from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_shielded, run_with_cleanup_on_error
@@ -56,7 +56,7 @@ class LeadershipHandle(LeaderView):
         key: str | None = None,
         key_file: str | Path | None = None,
     ) -> None:
-        super().__init__(endpoint, OwnerProcess())
+        super().__init__(endpoint, ForkGuard())
         keyring = Keyring(key, key_file) if pool is None else pool.keyring
         if pool is not None:
             pool.owner.check_usable()
@@ -120,7 +120,7 @@ class _PollingThread:
     """The thread of a handle. The pool and the handle's finalizer refer to this object instead of the handle."""
 
     def __init__(
-        self, handle_ref: ref[LeadershipHandle], owner: OwnerProcess, keyring: Keyring, pool: Pool | None
+        self, handle_ref: ref[LeadershipHandle], owner: ForkGuard, keyring: Keyring, pool: Pool | None
     ) -> None:
         self._handle_ref = handle_ref
         self._owner_process = owner

@@ -21,7 +21,7 @@ from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock, WaitQueue
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import Connector, OwnerProcess, now_ms, open_context
+from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import has_greenlets
 from danube_raft.client.core.session import ClientSession
@@ -59,7 +59,7 @@ class Pool:
         self.keyring = keyring
         self.context = open_context()
         self.session = ClientSession()
-        self.owner = OwnerProcess()
+        self.owner = ForkGuard()
         self.background: Closeable | None = None
         """The background thread (`background.py`), which starts on first use."""
         self.background_store: object = None

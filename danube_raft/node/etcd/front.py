@@ -97,9 +97,9 @@ def _fail_with_no_leader_error(call: Rpc) -> None:
 class EtcdRouter:
     """Serves the requests of all connections."""
 
-    def __init__(self, link: NodeLink, has_keys: bool, metrics: FetchMetrics | None = None) -> None:
+    def __init__(self, link: NodeLink, has_cluster_key: bool, metrics: FetchMetrics | None = None) -> None:
         self._fetch_metrics = metrics
-        self._callers = Callers(link, has_keys)
+        self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,

@@ -24,7 +24,7 @@ from danube_raft.wire.status import CertificateStatus
 _PEM_CERTIFICATE_PATTERN = re.compile(
     rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
 )
-_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
+_DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -109,7 +109,7 @@ def _parse_certificate_expiry(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
     certificate_element = _split_der(certificate)[0]
     tbs_certificate = _split_der(certificate_element.content)[0]
-    fields = (element for element in _split_der(tbs_certificate.content) if element.tag != _VERSION_TAG)
+    fields = (element for element in _split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
     _serial, _algorithm, _issuer, validity, *_ = fields
     _not_before, (tag, time), *_ = _split_der(validity.content)
     if tag == _UTC_TIME_TAG:

@@ -78,7 +78,7 @@ class Access(Service):
     def __init__(self, replica: Replica, keys: NodeKeys | None, is_caught_up: Callable[[], bool]) -> None:
         self.operations = {"whoami": self._whoami}
         self._replica = replica
-        self.has_keys = keys is not None
+        self.has_cluster_key = keys is not None
         self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
         self._client_port_keys = () if keys is None else keys.client_port_keys
         self._is_caught_up = is_caught_up
@@ -97,7 +97,7 @@ class Access(Service):
 
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
-        is_trusted_proxy = not self.has_keys or key == self._replica.identity.key
+        is_trusted_proxy = not self.has_cluster_key or key == self._replica.identity.key
         packed_caller, _ = unpack_caller(envelope) if is_trusted_proxy else (b"", b"")
         if not packed_caller:
             return key
@@ -116,7 +116,7 @@ class Access(Service):
 
     def display_name(self, key: str) -> str:
         """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
-        key_owner = self.find_key_owner(key) if self.has_keys or key not in ("", ANONYMOUS) else None
+        key_owner = self.find_key_owner(key) if self.has_cluster_key or key not in ("", ANONYMOUS) else None
         if key_owner is None:
             return ""
         if key_owner.user:
@@ -137,7 +137,7 @@ class Access(Service):
 
     def find_key_owner(self, key: str) -> UserCredential | None:
         """Return the owner of a public key, or None if the key is unknown to this node."""
-        if key in self._admin_keys or not (key or self.has_keys):
+        if key in self._admin_keys or not (key or self.has_cluster_key):
             return ADMIN_CREDENTIAL
         return self._replica.machine.users.by_key.get(key) or (MEMBER_CREDENTIAL if self._is_member(key) else None)
 
@@ -149,14 +149,14 @@ class Access(Service):
 
     def is_trusted_key(self, key: str) -> bool:
         """Whether this is the key of an admin or of a member."""
-        return self.has_keys and (key in self._admin_keys or self._is_member(key))
+        return self.has_cluster_key and (key in self._admin_keys or self._is_member(key))
 
     def should_accept_key(self, key: str) -> bool:
         """Whether to accept a connection with this public key.
 
         A node that has not caught up cannot decide, so it accepts every connection and rejects its requests instead.
         """
-        return not self.has_keys or not self._is_caught_up() or self.find_key_owner(key) is not None
+        return not self.has_cluster_key or not self._is_caught_up() or self.find_key_owner(key) is not None
 
     def authenticate(self, key: str) -> UserCredential:
         """Return the owner of a public key. Raises Unauthenticated."""

@@ -278,7 +278,7 @@ class KvServer(Handler):
         envelope, body, key, socket_fd = message
         if len(envelope) > 2:
             key = self.access.resolve_sender(envelope, key)
-        needs_authentication = self.access.has_keys or key != ""
+        needs_authentication = self.access.has_cluster_key or key != ""
         requests, framing_error = self._body_splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)

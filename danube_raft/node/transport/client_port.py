@@ -58,18 +58,18 @@ ReceivedFrames = tuple[list[bytes], str, zmq.Frame]
 """The result of `read_frames`. It is a plain tuple, because one is built for every message."""
 
 
-def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_keys: bool = False) -> ReceivedFrames | None:
+def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: bool = False) -> ReceivedFrames | None:
     """Receive the next message, or return None if none is pending.
 
-    Returns its frames (an empty list if there are more than `max_frames`), the connection's public key if `has_keys` is
-    set, and the last frame, which carries further connection metadata.
+    Returns its frames (an empty list if there are more than `max_frames`), the connection's public key if
+    `has_cluster_key` is set, and the last frame, which carries further connection metadata.
     """
     try:
         # Use `Frame.more`, because querying the socket for RCVMORE would take longer than receiving.
         frame = socket.recv(zmq.NOBLOCK, copy=False)
     except zmq.Again:
         return None
-    public_key = str(frame.get("User-Id")) if has_keys else ""
+    public_key = str(frame.get("User-Id")) if has_cluster_key else ""
     frames = [frame.bytes]
     while frame.more:
         frame = socket.recv(zmq.NOBLOCK, copy=False)
@@ -171,7 +171,7 @@ class ClientPort:
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
-        received_frames = read_frames(self.socket, FRAMES_PER_CLIENT_MESSAGE_MAX, has_keys=self._has_cluster_key)
+        received_frames = read_frames(self.socket, FRAMES_PER_CLIENT_MESSAGE_MAX, has_cluster_key=self._has_cluster_key)
         if received_frames is None:
             self._queue_drained_at = monotonic_ms()
             return None

@@ -332,7 +332,7 @@ class PeerPort:
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
-        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX, has_keys=self._has_cluster_key)
+        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX, has_cluster_key=self._has_cluster_key)
         return unpack_peer_message(received_frames, 1, self._counters)
 
     def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:

@@ -36,14 +36,16 @@ def _parse_token(header: str | None) -> bytes:
 class Callers:
     """Maps each request to its `Client`."""
 
-    def __init__(self, link: NodeLink, has_keys: bool) -> None:
+    def __init__(self, link: NodeLink, has_cluster_key: bool) -> None:
         config = link.config
         self._link = link
         listens_on_loopback = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
         self.accepts_passwords = listens_on_loopback or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
         """Whether clients may send passwords and tokens to this port."""
-        self._is_anonymous_admin_by_default = not has_keys or (listens_on_loopback and not config.etcd_client_ca_file)
-        self._is_cert_user_admin_by_default = not has_keys or config.etcd_certificates_admin
+        self._is_anonymous_admin_by_default = not has_cluster_key or (
+            listens_on_loopback and not config.etcd_client_ca_file
+        )
+        self._is_cert_user_admin_by_default = not has_cluster_key or config.etcd_certificates_admin
         self._client_cache: dict[tuple[Caller, str | None], Client] = {}
 
     def client_for_request(self, exchange: Exchange) -> Client:
