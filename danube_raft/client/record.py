@@ -17,7 +17,7 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
-from danube_raft.wire.codec import WireArray, as_named_tuple
+from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.key_operations import PutOpResult
 from danube_raft.wire.records import WireEvent, WireRecord
 
@@ -156,7 +156,7 @@ class PutResult(NamedTuple):
         """Build the result from its wire representation. For internal use."""
         result = as_named_tuple(PutOpResult, values)
         previous = None if result.previous is None else Record.of(result.previous, codec)
-        return PutResult(result.mod_revision, result.version, previous)
+        return new_tuple(PutResult, (result.mod_revision, result.version, previous, False))
 
 
 class SwapResult(NamedTuple):

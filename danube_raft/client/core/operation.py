@@ -41,7 +41,7 @@ from danube_raft.wire.cluster_operations import (
     SnapshotTakeOp,
     SnapshotTakeResult,
 )
-from danube_raft.wire.codec import WireArray, as_named_tuple
+from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import (
@@ -104,7 +104,7 @@ MEMBER_CHANGE_POLL_INTERVAL_MS = 50
 
 
 class Request(NamedTuple, Generic[T]):
-    """A request and the decoder of its result."""
+    """A request and the decoder of its result. `put` and `get` build it with `new_tuple`, to save CPU time."""
 
     op: str
     args: WireArray
@@ -162,7 +162,7 @@ def put(
         check_option(option)
         prev = prev or option is MetaOptions.WITH_PREV_KEY
     op = PutOp(key=key, value=codec.encode(value), prev=prev, lease=lease_id(lease))
-    return Request(op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec))
+    return new_tuple(Request, (op.declaration.name, op.to_wire(), lambda values: PutResult.of(values, codec)))
 
 
 def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: bool) -> Request[PutResult]:
@@ -288,9 +288,12 @@ def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo]
 def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record | None]:
     """Read one record, at the current or a past revision."""
     op = GetOp(key=key, revision=revision)
-    return Request(
-        op.declaration.name, op.to_wire(), lambda values: decode_record(as_named_tuple(GetResult, values).record, codec)
-    )
+
+    def decode(values: WireArray) -> Record | None:
+        fields = as_named_tuple(GetResult, values).record
+        return None if fields is None else Record.of(fields, codec)
+
+    return new_tuple(Request, (op.declaration.name, op.to_wire(), decode))
 
 
 def user_records_prefix(status: NodeStatus) -> str:
