@@ -78,15 +78,10 @@ def build_handler(
     )
     for binding_process, connecting_process in _CONNECTED_PROCESS_PAIRS:
         if process_name in (binding_process, connecting_process):
-            peer_process = connecting_process if process_name == binding_process else binding_process
+            is_binding, address = process_name == binding_process, edge_address(binding_process, connecting_process)
+            peer_process = connecting_process if is_binding else binding_process
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
-            endpoints[peer_process] = LocalEdge(
-                context,
-                edge_address(binding_process, connecting_process),
-                process_name == binding_process,
-                boot_epoch,
-                linger_ms=0,
-            )
+            endpoints[peer_process] = LocalEdge(context, address, is_binding, boot_epoch, linger_ms=0)
 
     def report_progress(activity: str = "") -> None:
         if runs_in_own_process:

@@ -184,9 +184,8 @@ class Call:
             if op == "members"
             else endpoints.select_initial_index(self.is_write, is_idle, now)
         )
-        self._leader_endpoint_index = (
-            None if self._endpoint_index == endpoints.preferred_index else self._endpoint_index
-        )
+        starts_at_leader = self._endpoint_index != endpoints.preferred_index
+        self._leader_endpoint_index = self._endpoint_index if starts_at_leader else None
         """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
         self._endpoint_by_request_id: dict[int, int] = {}
         """The endpoint index of every attempt that was sent, by request ID."""
