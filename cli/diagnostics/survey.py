@@ -76,6 +76,10 @@ class Survey:
         return [node for node in self.nodes if node.status]
 
     @property
+    def nodes_with_diagnostics(self) -> list[SurveyedNode]:
+        return [node for node in self.nodes if node.diagnostics]
+
+    @property
     def leader(self) -> SurveyedNode | None:
         """The responding leader. If several nodes claim leadership, the node with the highest term."""
         return max((node for node in self.nodes if node.is_leader), key=lambda node: node.status["term"], default=None)

@@ -25,8 +25,9 @@ from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
-from ..diagnostics.checks import FSYNC_STALL_MS, LEVELS, CheckResult, run_checks
+from ..diagnostics.checks import LEVELS, CheckResult, run_checks
 from ..diagnostics.election_log import merge_election_events
+from ..diagnostics.latency import FSYNC_STALL_MS
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import parse_json

@@ -12,7 +12,7 @@ from certificates import client_context, create_as_documented, issue, settings
 from ports import free_ports
 from real_node import RealNode, until
 
-from danube_raft_cli.diagnostics import checks
+from danube_raft_cli.diagnostics.certificates import check_certificates
 from danube_raft_cli.diagnostics.survey import Surveyor
 
 pytestmark = pytest.mark.process
@@ -93,7 +93,7 @@ def test_expiring_certificate_is_reported_until_it_is_rotated(tmp_path):
 
     def check_levels():
         survey = Surveyor(store, node.endpoint).collect()
-        return [result.level for result in checks.check_certificates(survey)]
+        return [result.level for result in check_certificates(survey)]
 
     with node, node.store(key_file=tmp_path / "admin.key") as store:
         status, put = post(port, tmp_path, "kv/put", key=to_base64("/a"), value=to_base64("1"))

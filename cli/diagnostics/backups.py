@@ -1,0 +1,41 @@
+"""The `doctor` check for scheduled backups."""
+
+from __future__ import annotations
+
+from ..output import format_bytes, format_duration
+from .finding import NOTE, WARNING, Finding, findings_or_ok
+from .survey import Survey
+
+
+def check_backups(survey: Survey) -> list[Finding]:
+    """Check that scheduled backups are configured and up to date."""
+    backup_nodes = [node for node in survey.nodes_with_diagnostics if "backup_ms" in node.diagnostics]
+    if not backup_nodes:
+        return [Finding(NOTE, "no backups are scheduled", "set backup_dir")] if survey.nodes_with_diagnostics else []
+    findings, latest_backups = [], []
+    for node in backup_nodes:
+        diagnostics = node.diagnostics
+        if diagnostics["backup_at_ms"]:
+            latest_backups.append(
+                (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
+            )
+        if diagnostics["backup_error"]:
+            findings.append(Finding(WARNING, f"the backup on {node.name} failed: {diagnostics['backup_error']}"))
+        elif diagnostics["backup_at_ms"] and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
+            findings.append(
+                Finding(
+                    WARNING,
+                    f"the latest backup of {node.name} is {format_duration(age_ms)} old",
+                    "check that its backup_dir is responsive",
+                )
+            )
+    if not latest_backups:
+        return findings or [
+            Finding(
+                NOTE,
+                "the first backup has not been written yet",
+                "if this persists, check that backup_dir is responsive",
+            )
+        ]
+    age_ms, size_bytes = min(latest_backups)
+    return findings_or_ok(findings, f"the latest backup is {format_duration(age_ms)} old ({format_bytes(size_bytes)})")

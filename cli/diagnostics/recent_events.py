@@ -1,0 +1,98 @@
+"""The `doctor` checks for recent events: elections, restarts and failed jobs."""
+
+from __future__ import annotations
+
+from ..output import format_duration
+from .election_log import merge_election_events
+from .finding import NOTE, OK, WARNING, Finding, findings_or_ok
+from .survey import Survey
+
+RECENT_EVENT_WINDOW_MS = 900_000
+"""How long an election or a restart is reported as a warning."""
+ELECTION_CAUSE_WINDOW_MS = 30_000
+"""A loss of leadership at most this long before an election is reported as its cause."""
+
+
+def check_elections(survey: Survey) -> list[Finding]:
+    """Report the latest election, preferably with the cause that the previous leader logged."""
+    recent_events = [line for line in merge_election_events(survey) if line.age_ms < RECENT_EVENT_WINDOW_MS]
+    if not recent_events:
+        return (
+            [Finding(OK, f"no elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")]
+            if survey.nodes_with_diagnostics
+            else []
+        )
+    newest_event = recent_events[0]
+    previous_term = max(
+        (line.term for line in recent_events if line.event == "elected" and line.term < newest_event.term), default=0
+    )
+    leadership_losses = (
+        line
+        for line in recent_events
+        if line.event == "lost"
+        and line.term >= previous_term
+        and line.age_ms - newest_event.age_ms < ELECTION_CAUSE_WINDOW_MS
+    )
+    cause = next(leadership_losses, newest_event)
+    election_count = sum(line.event == "elected" for line in recent_events)
+    count_text = (
+        f" ({election_count} elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)})"
+        if election_count > 1
+        else ""
+    )
+    text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
+    if "handed over" in cause.text:
+        return [Finding(NOTE, text)]
+    return [
+        Finding(
+            WARNING,
+            text,
+            "if it recurs, fix that cause; each node logs every election",
+        )
+    ]
+
+
+def check_restarts(survey: Survey) -> list[Finding]:
+    """Report processes that a supervisor has restarted recently."""
+    findings = []
+    for node in survey.nodes_with_diagnostics:
+        diagnostics = node.diagnostics
+        age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
+        if age_ms < RECENT_EVENT_WINDOW_MS:
+            restart_count_text = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
+            text = (
+                f"{node.name} has restarted a process {restart_count_text}, most recently "
+                f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
+            )
+            was_sigkilled = "SIGKILL" in diagnostics["restart_reason"]
+            findings.append(
+                Finding(
+                    WARNING,
+                    text,
+                    "unless an operator killed the process, check `dmesg` for an out-of-memory kill"
+                    if was_sigkilled
+                    else "check its log",
+                )
+            )
+    return (
+        findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")
+        if survey.nodes_with_diagnostics
+        else []
+    )
+
+
+def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
+    """Snapshots and digests whose forked process has failed recently."""
+    return [
+        Finding(
+            WARNING,
+            f"{node.name} failed to {job} {format_duration(age_ms)} ago",
+            "its log shows the cause; check its memory and its disk",
+        )
+        for node in survey.nodes_with_diagnostics
+        for failed_at_ms, job in (
+            (node.diagnostics.get("snapshots_failed_at_ms"), "write a snapshot"),
+            (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
+        )
+        if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_EVENT_WINDOW_MS
+    ]
