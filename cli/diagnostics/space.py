@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from danube_raft.kv.limits import MAX_STATE_BYTES
+from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
 
 from ..output import format_bytes
 from .finding import OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -15,8 +15,9 @@ def check_storage_quota(survey: Survey) -> list[Finding]:
     if not statuses or any(status["low_space"] or status["read_only"] or status["full"] for status in statuses):
         return []
     state_bytes = max(status["state_bytes"] for status in statuses)
-    text = f"the store uses {format_bytes(state_bytes)} of {format_bytes(MAX_STATE_BYTES)}"
-    if state_bytes > 0.8 * MAX_STATE_BYTES:
+    quota_bytes = max(statuses, key=lambda status: status["applied_index"]).get("quota_bytes", DEFAULT_QUOTA_BYTES)
+    text = f"the store uses {format_bytes(state_bytes)} of {format_bytes(quota_bytes)}"
+    if state_bytes > 0.8 * quota_bytes:
         return [
             Finding(
                 WARNING,

@@ -13,6 +13,7 @@ from pathlib import Path
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address
 from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
 SEEDS_MAX = 7
 """The maximum number of voters in a cluster."""
@@ -32,6 +33,10 @@ def validate_config(config: Config) -> None:
     )
     _check_cluster_key(config)
     _check_addresses(config)
+    _require(
+        not 0 < config.quota_bytes < MIN_QUOTA_BYTES,
+        f"quota_bytes = {config.quota_bytes} must be at least {MIN_QUOTA_BYTES >> 20} MiB, or 0",
+    )
     for min_setting_name, max_setting_name in (
         ("election_min_ms", "election_max_ms"),
         ("retry_min_ms", "retry_max_ms"),

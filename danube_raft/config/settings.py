@@ -20,6 +20,7 @@ from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
     MAX_LEASES_PER_COMMAND,
+    MAX_QUOTA_BYTES,
     MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
@@ -142,6 +143,11 @@ class Config:
     slow_request_ms: int = setting(MONITORING, 1_000, low=0, high=3_600_000,
         doc="Duration above which a request is logged as slow, with the cause of the delay. 0 disables slow-request "
             "logging.")
+    quota_bytes: int = setting(STORAGE, 0, low=0, high=MAX_QUOTA_BYTES,
+        doc="Initial quota of the store, at least 1 MiB, or 0 to use the cluster's quota, which is 2 GiB by default. "
+            "A cluster stores the first value that a member specifies. After that, only `danube-raft quota set` "
+            "changes the quota, and a node with a different value logs a warning. Corresponds to etcd's "
+            "`--quota-backend-bytes`.")
     low_space_bytes: int = setting(STORAGE, 512 * MIB, low=0,
         doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
             "size of the last snapshot if that is larger.")

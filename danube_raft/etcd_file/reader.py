@@ -275,12 +275,12 @@ class _MachineBuilder:
 
     def _shrink_history_to_quota(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
-        shrink_history(history, limits.MAX_STATE_BYTES - (machine.state_bytes - history.state_bytes))
+        shrink_history(history, limits.DEFAULT_QUOTA_BYTES - (machine.state_bytes - history.state_bytes))
         # A full store of danube-raft may exceed the quota slightly, and its backup must still be restorable.
-        if machine.state_bytes >= limits.MAX_STATE_BYTES and not self._is_untouched_by_etcd:
+        if machine.state_bytes >= limits.DEFAULT_QUOTA_BYTES and not self._is_untouched_by_etcd:
             raise NoSpace(
                 f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
-                f"{limits.MAX_STATE_BYTES}; delete keys in etcd and take another snapshot"
+                f"{limits.DEFAULT_QUOTA_BYTES}; delete keys in etcd and take another snapshot"
             )
         if history.compaction_revision > compaction_revision:
             self._warnings.append(

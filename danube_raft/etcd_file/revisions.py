@@ -177,7 +177,7 @@ def _replay_versions(history: History, versions: Iterable[Record]) -> None:
         if revision > history.revision:
             if has_duplicate_key:
                 history.compact(history.revision)
-            shrink_history(history, limits.MAX_STATE_BYTES)
+            shrink_history(history, limits.DEFAULT_QUOTA_BYTES)
             changed_keys.clear()
             has_duplicate_key = False
         old_record = history.records.get(key)

@@ -2,6 +2,7 @@
 
 | topic | files |
 |---|---|
+| the parts of the state, and its quota | `state.py` |
 | keys and their version history | `record.py`, `history.py` |
 | transactions | `transaction.py` |
 | leases and TTLs | `leases.py` |

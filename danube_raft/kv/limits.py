@@ -23,11 +23,12 @@ two releases apply the same entries during a rolling upgrade. Releases 0.1.0, 0.
 `wire/level_2.py` reject the other writes that these two levels lack. A released level never changes: every new command,
 argument, limit or rule of apply belongs to the next level."""
 
-MAX_STATE_BYTES = 2 << 30
-"""Maximum total size of the state: records, history, leases and cached session results.
+DEFAULT_QUOTA_BYTES = 2 << 30
+"""The quota of a cluster that has stored none, which includes every cluster below feature level 4.
 
-At this size, commands that grow the state are rejected with NoSpace. Deletes, compactions, expiries and lease renewals
-are always accepted, because they free space or keep leases alive."""
+The quota limits the total size of the state: records, history, leases and cached session results. At the quota,
+commands that grow the state are rejected with NoSpace. Deletes, compactions, expiries and lease renewals are always
+accepted, because they free space or keep leases alive."""
 
 MAX_SESSIONS = 50_000
 """Maximum number of sessions.

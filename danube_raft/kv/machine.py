@@ -21,7 +21,6 @@ recorded, as in `created_at_ms`, and never affects a decision.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from itertools import accumulate
 from typing import ClassVar
 
@@ -35,16 +34,12 @@ from danube_raft.errors import (
     StaleSerial,
     Timeout,
 )
-from danube_raft.kv import limits
-from danube_raft.kv.alarms import Alarms
-from danube_raft.kv.digests import Digests, Report
-from danube_raft.kv.history import History
+from danube_raft.kv.digests import Report
 from danube_raft.kv.lease_access import LeaseAccess
-from danube_raft.kv.leases import Leases, LeaseState
+from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.locks import check_queue_capacity, waiter_key
 from danube_raft.kv.quota import find_lease_renewed_by_put, txn_steps_consume_quota
 from danube_raft.kv.record import Record, next_version
-from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.results import (
     ALARM_ACTIVE,
     RESERVED_KEY,
@@ -54,10 +49,10 @@ from danube_raft.kv.results import (
     rejection_result,
     without_records,
 )
-from danube_raft.kv.sessions import Sessions
+from danube_raft.kv.state import ReplicatedState
 from danube_raft.kv.transaction import TxnDraft, allocate_id_block, read_limits
 from danube_raft.kv.user_copies import create_user_record_copies, find_user_record_copies, user_record_keys_to_write
-from danube_raft.kv.users import User, Users
+from danube_raft.kv.users import User
 from danube_raft.wire import arguments
 from danube_raft.wire import cluster_operations as cluster_ops
 from danube_raft.wire import key_operations as key_ops
@@ -83,7 +78,6 @@ from danube_raft.wire.entry import (
     NO_ORIGIN,
     ORIGIN_NODE_ID,
     Entry,
-    unpack_configuration,
 )
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.operations import OPERATIONS
@@ -92,69 +86,19 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, 
 from danube_raft.wire.transactions import TxnOp, TxnResult
 
 
-@lru_cache(maxsize=1)
-def _member_ids(packed_configuration: bytes) -> frozenset[int]:
-    return (
-        frozenset(member.node_id for member in unpack_configuration(packed_configuration).members)
-        if packed_configuration
-        else frozenset()
-    )
-
-
-class Machine:
-    """The whole replicated state of a node. Reads and watches use its `history`."""
+class Machine(ReplicatedState):
+    """The replicated state, and the commands that change it."""
 
     _handlers: ClassVar[Handlers[Machine]] = {}
     """The handler of each write. Bound methods would put every state in a reference cycle (`gc_tuning.py`)."""
 
     def __init__(self) -> None:
-        self.history = History()
-        self.reserved = reserved_keys_for_level(1)
-        self.users = Users()
-        """An index derived from the user records. It also owns the accounts."""
-        self.leases = Leases()
-        self.sessions = Sessions()
-        self.alarms = Alarms()
-        self.origins: dict[int, tuple[int, int]] = {}
-        """The highest applied (boot epoch, batch seq) by node ID."""
-        self.etcd_urls: dict[int, str] = {}
-        """The etcd client URL by node ID."""
-        self.applied_index = 0
-        self.applied_term = 0
-        self.cluster_ms = 0
-        self.configuration = b""
-        """Payload of the last configuration entry."""
-        self.feature_level = 1
-        """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
-        self.unconfirmed_members: set[int] = set()
-        """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
-        self.has_user_copies = True
-        """Whether user records are copied to /users/ (`user_copies.py`)."""
-        self.digests = Digests()
-        """Not part of the state: the digests and reports that were applied since this state was loaded."""
-        self.wall_ms = 0
-        """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
+        super().__init__()
         self._origin_node_id = 0
         self._current_session_id: SessionId = NO_SESSION
         """The sender of the current command."""
         self._is_store_full = False
-        """Whether the state was at its size limit before the current entry. Computed once per entry, not per put."""
-
-    @property
-    def revision(self) -> int:
-        """The store revision."""
-        return self.history.revision
-
-    @property
-    def member_ids(self) -> frozenset[int]:
-        """The node IDs in the last applied configuration."""
-        return _member_ids(self.configuration)
-
-    @property
-    def state_bytes(self) -> int:
-        """The size of the state, which `limits.MAX_STATE_BYTES` limits."""
-        lease_bytes = limits.LEASE_OVERHEAD_BYTES * len(self.leases)
-        return self.history.state_bytes + self.sessions.cached_bytes + lease_bytes
+        """Whether the state was at its quota before the current entry. Computed once per entry, not per put."""
 
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result] | None:
         """Apply one committed entry and return one result per command, in order.
@@ -175,7 +119,7 @@ class Machine:
                 if (boot_epoch, batch_sequence_number) <= self.origins.get(node, (0, 0)):
                     return None
                 self.origins[node] = (boot_epoch, batch_sequence_number)
-            self._is_store_full = self.state_bytes >= limits.MAX_STATE_BYTES
+            self._is_store_full = self.is_full
             return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
@@ -369,6 +313,12 @@ class Machine:
     def _set_alarm(self, op: cluster_ops.AlarmOp) -> cluster_ops.AlarmResult:
         return cluster_ops.AlarmResult(self.alarms.set_alarm(op.member, op.kind, op.active))
 
+    @cluster_ops.QuotaSetOp.handler(_handlers)
+    def _set_quota(self, op: cluster_ops.QuotaSetOp) -> cluster_ops.QuotaSetResult:
+        previous_quota_bytes = self.quota_bytes
+        self._store_quota(op.quota_bytes)
+        return cluster_ops.QuotaSetResult(previous_quota_bytes, self.state_bytes)
+
     @user_ops.UserSetOp.handler(_handlers)
     def _set_user(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:
         user = self.users.with_permissions(op.name, read=op.read, write=op.write, admin=op.admin)
@@ -508,6 +458,13 @@ class Machine:
             self.users.accounts.exposed_members.add(self._origin_node_id)
         return EmptyResult()
 
+    @cluster_ops.QuotaInitOp.handler(_handlers)
+    def _init_quota(self, op: cluster_ops.QuotaInitOp) -> EmptyResult:
+        """Store a member's setting, unless an admin or another member has stored a quota first."""
+        if not self.stored_quota_bytes:
+            self._store_quota(op.quota_bytes)
+        return EmptyResult()
+
     @cluster_ops.RaiseFeatureLevelOp.handler(_handlers)
     def _raise_feature_level(self, op: cluster_ops.RaiseFeatureLevelOp) -> EmptyResult:
         """Raise the cluster's feature level.
@@ -517,27 +474,10 @@ class Machine:
         self.upgrade_feature_level(op.level)
         return EmptyResult()
 
-    def upgrade_feature_level(self, level: int) -> None:
-        """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
-        limits.check_feature_level(level)
-        if level > self.feature_level:
-            reserved_keys_for_level(level).migrate_users_and_counters(
-                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
-            )
-            if self.feature_level < 4 <= level:
-                self.unconfirmed_members = set(self.member_ids)
-            self.set_feature_level(level)
-
     @cluster_ops.ConfirmFeatureLevelOp.handler(_handlers)
     def _confirm_feature_level(self, _op: cluster_ops.ConfirmFeatureLevelOp) -> EmptyResult:
         self.unconfirmed_members.discard(self._origin_node_id)
         return EmptyResult()
-
-    def set_feature_level(self, level: int) -> None:
-        """Switch to the rules of a feature level. The records that it requires must already exist."""
-        self.reserved, self.feature_level = reserved_keys_for_level(level), level
-        if level >= 3:
-            self.users.attach_accounts(self.users.accounts)
 
     # ---------------------------------------------------------------- shared by commands
 
@@ -550,6 +490,11 @@ class Machine:
             raise NoSpace
         if self.alarms.is_out_of_space:
             raise NoSpace(details=ALARM_ACTIVE)
+
+    def _store_quota(self, quota_bytes: int) -> None:
+        """Change the quota, also for the remaining commands of the current entry."""
+        self.stored_quota_bytes = quota_bytes
+        self._is_store_full = self.is_full
 
     def _write_record(self, key: AnyKey, old_record: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""

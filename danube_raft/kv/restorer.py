@@ -154,6 +154,7 @@ def _restore_cluster_section(
     machine.wall_ms = cluster_section.wall_ms
     machine.unconfirmed_members = set(cluster_section.unconfirmed_members)
     machine.has_user_copies = cluster_section.has_user_copies
+    machine.stored_quota_bytes = cluster_section.stored_quota_bytes
     machine.users.attach_accounts(_restore_accounts(accounts, roles, cluster_section))
 
 

@@ -123,6 +123,7 @@ class ClusterSection(NamedTuple):
     unconfirmed_members: Sequence[int] = ()
     has_user_copies: bool = True
     oldest_revision: int = 0
+    stored_quota_bytes: int = 0
 
 
 def cluster_section_field_count(feature_level: int) -> int:
@@ -172,6 +173,7 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
         unconfirmed_members=sorted(machine.unconfirmed_members),
         has_user_copies=machine.has_user_copies,
         oldest_revision=history.oldest_revision,
+        stored_quota_bytes=machine.stored_quota_bytes,
     )
     sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],

@@ -23,9 +23,11 @@ from danube_raft.wire.limits import (
     MAX_LEASE_ID,
     MAX_LEASES_PER_COMMAND,
     MAX_PERMISSION_PATHS,
+    MAX_QUOTA_BYTES,
     MAX_RANGE_BOUND_BYTES,
     MAX_WATCH_POSITIONS,
     MAX_WATCH_PREFIXES,
+    MIN_QUOTA_BYTES,
 )
 
 Validator: TypeAlias = Callable[[str, Any], Any]
@@ -114,6 +116,14 @@ def _check_key_bytes(arg_name: str, value: Any, max_bytes: int) -> AnyKey | None
     if len(value) > max_bytes:
         raise RequestTooLarge(f"{arg_name} is longer than {max_bytes} bytes")
     return None if type(value) is ByteKey else to_key(value)
+
+
+def check_quota(arg_name: str, value: Any) -> None:
+    """The store's quota, in bytes."""
+    if type(value) is not int or not MIN_QUOTA_BYTES <= value <= MAX_QUOTA_BYTES:
+        raise InvalidArgument(
+            f"{arg_name} must be a number of bytes from {MIN_QUOTA_BYTES >> 20} MiB to {MAX_QUOTA_BYTES >> 30} GiB"
+        )
 
 
 def optional(check: Validator) -> Validator:

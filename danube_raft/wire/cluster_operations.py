@@ -107,6 +107,30 @@ class AlarmOp(AdminWrite[AlarmResult], name="alarm", feature_level=3, needs_spac
     active: BoolArg
 
 
+# ---------------------------------------------------------------- quota
+
+QuotaArg = Annotated[int, arguments.check_quota]
+
+
+class QuotaSetResult(NamedTuple):
+    """The quota before the change, and the size of the store at the change, in bytes."""
+
+    previous_quota_bytes: int
+    state_bytes: int
+
+
+class QuotaSetOp(AdminWrite[QuotaSetResult], name="quota_set", feature_level=4, needs_space=False):
+    """Change the store's quota. Result: previous quota and size of the store, in bytes."""
+
+    quota_bytes: QuotaArg
+
+
+class QuotaInitOp(InternalWrite[EmptyResult], name="quota_init", feature_level=4):
+    """Store the sending node's setting `quota_bytes`, unless the cluster has stored a quota. Result: nothing."""
+
+    quota_bytes: QuotaArg
+
+
 # ---------------------------------------------------------------- members
 
 

@@ -76,3 +76,7 @@ SESSION_SERIAL_WINDOW = 4_096
 A node rejects a write whose serial is this far above the session's low water, and a client does not send such a write.
 The lowest outstanding write, whose completion is the only way to raise the low water, is therefore never rejected.
 """
+
+MIN_QUOTA_BYTES = 1 << 20
+MAX_QUOTA_BYTES = 8 << 30
+"""The range of the store's quota."""

@@ -172,6 +172,10 @@ class KvStatus(_SharedStatus, total=False):
     """The revision up to which the history has been compacted."""
     state_bytes: int
     """Size of the store as counted against its quota, in bytes."""
+    quota_bytes: int
+    """The cluster's quota, in bytes. Absent from nodes up to 0.3.0, whose quota is 2 GiB."""
+    configured_quota_bytes: int
+    """This node's setting `quota_bytes`; 0 if it is not specified."""
     feature_level: int
     """The cluster's feature level, which determines the requests that it supports."""
     level_awaits: str

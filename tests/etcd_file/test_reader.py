@@ -177,11 +177,11 @@ def test_file_over_quota_is_compacted_or_rejected_if_live_keys_do_not_fit(tmp_pa
     file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 100_000)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 100_000)
     machine = load_native_or_etcd_snapshot(file.save()).machine
     assert 11 < machine.history.compaction_revision < machine.revision == 51
     assert (machine.state_bytes < 100_000, len(machine.history.records)) == (True, 123)
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 50_000)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 50_000)
     with pytest.raises(NoSpace, match="the quota is 50000"):
         load_native_or_etcd_snapshot(file.path)
 

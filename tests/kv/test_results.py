@@ -20,7 +20,7 @@ CLIENT = 5
 
 
 def _fill_store(store, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 0)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 0)
 
 
 def _compact(store, _):

@@ -213,7 +213,9 @@ def test_restored_replica_handles_sessions_identically(seed, monkeypatch):
         stamp += rng.choice((0, 0, 1, MAX_WRITE_LIFETIME_MS if rng.random() < 0.1 else 1))
         # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
-            limits, "MAX_STATE_BYTES", machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_OVERHEAD_BYTES, 5_000))
+            limits,
+            "DEFAULT_QUOTA_BYTES",
+            machine.state_bytes + rng.choice((0, limits.CACHED_RESULT_OVERHEAD_BYTES, 5_000)),
         )
         put = payload(
             "put",

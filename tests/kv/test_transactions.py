@@ -184,7 +184,7 @@ def test_txn_attaches_and_detaches_leases(store):
 
 
 def test_full_store_accepts_txn_that_only_deletes(store, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 1)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 1)
     with pytest.raises(errors.NoSpace):
         store.execute("txn", (), (("put", "/a", b""),))
     assert store.execute("txn", (), (("delete", "/a"),), (("put", "/a", b""),)) == (True, ((1, None),))

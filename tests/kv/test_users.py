@@ -173,7 +173,7 @@ def test_invalid_user_changes_are_rejected_with_reason(store, monkeypatch):
 
 def test_permissions_can_be_revoked_in_full_store(store, monkeypatch):
     add_user(store, write=("*",))
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 0)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 0)
     assert store.execute("user_set", "u", (), ())
     assert store.execute("user_key_remove", "u", "h") == (1,)
     assert store.execute("user_remove", "u") == (1,)

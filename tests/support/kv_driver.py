@@ -64,6 +64,7 @@ def dump(machine):
         "feature_level": machine.feature_level,
         "unconfirmed": sorted(machine.unconfirmed_members),
         "copies_users": machine.has_user_copies,
+        "quota": machine.stored_quota_bytes,
         "sessions": [
             (client_id, used_ms, floor, sorted(results.items()))
             for client_id, used_ms, floor, results in sessions.export()

@@ -7,7 +7,6 @@ from typing import Any, Final
 from zlib import crc32
 
 from danube_raft.grpc.call import Status
-from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
@@ -54,7 +53,7 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
         leader=node_status["leader_id"],
         dbSize=db_bytes,
         dbSizeInUse=db_bytes,
-        dbSizeQuota=MAX_STATE_BYTES,
+        dbSizeQuota=node_status.get("quota_bytes", 0),
         raftIndex=node_status["commit_index"],
         raftAppliedIndex=node_status["applied_index"],
         isLearner=is_learner(reply),

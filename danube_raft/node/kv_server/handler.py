@@ -20,7 +20,6 @@ from typing import Any
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion
-from danube_raft.kv import limits
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot
@@ -50,6 +49,7 @@ from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
+from danube_raft.node.kv_server.quota_initializer import QuotaInitializer
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -142,6 +142,7 @@ class KvServer(Handler):
                 replica, self.admission, self.writes, files.store, start_job, self._level_raiser, level_confirmation
             ),
             self._level_raiser,
+            QuotaInitializer(replica, self.admission, self.writes),
             level_confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,
@@ -402,7 +403,9 @@ class KvServer(Handler):
             "compaction_revision": machine.history.compaction_revision,
             "state_bytes": machine.state_bytes,
             "feature_level": machine.feature_level,
-            "full": machine.state_bytes >= limits.MAX_STATE_BYTES,
+            "quota_bytes": machine.quota_bytes,
+            "configured_quota_bytes": replica.config.quota_bytes,
+            "full": machine.is_full,
             "alarms": machine.alarms.active,
             "auth_enabled": machine.users.accounts.is_enabled,
             "auth_revision": machine.users.accounts.revision,

@@ -19,6 +19,7 @@ from danube_raft.config import NEVER
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.reserved import count_reserved_prefix_keys, is_feature_level_pinned
+from danube_raft.node.kv_server.quota_initializer import should_init_quota
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
@@ -59,10 +60,16 @@ class LevelRaiser(Service):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether readiness must wait, because the level is about to rise or this node has yet to confirm it."""
+        """Whether readiness must wait, because the level is about to rise, or this node has yet to confirm it or to
+        store its setting as the quota."""
         if self._is_readiness_wait_over:
             return False
-        return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed_members
+        replica = self._replica
+        return (
+            self._is_bootstrapping()
+            or replica.identity.node_id in replica.machine.unconfirmed_members
+            or should_init_quota(replica.machine, replica.config.quota_bytes)
+        )
 
     def _is_bootstrapping(self) -> bool:
         """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import Metric
 
-from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 GRPC_UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
@@ -25,6 +24,7 @@ ETCD_METRIC_ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_server_proposals_applied", "proposals_applied", {}),
     ("etcd_server_proposals_pending", "proposals_pending", {}),
     ("etcd_server_proposals_failed", "proposals_failed", {}),
+    ("etcd_server_quota_backend_bytes", "quota_bytes", {}),
     ("etcd_disk_wal_fsync_duration_seconds", "log_fsync_seconds", {}),
     ("etcd_disk_backend_commit_duration_seconds", "apply_seconds", {}),
     ("etcd_mvcc_db_total_size_in_bytes", "state_bytes", {}),
@@ -65,9 +65,6 @@ def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric
             else {}
         )
 
-    yield _single_value_metric(
-        "etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES
-    )
     send_failures = values_by_label("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
     yield _single_value_metric(
         "etcd_network_peer_sent_failures",

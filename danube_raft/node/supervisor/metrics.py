@@ -54,6 +54,7 @@ GAUGES = {
         "sessions": "Number of client sessions in the store.",
         "history_events": "Number of events retained for watches and for reads at past revisions.",
         "state_bytes": "Size of the store as counted against its quota, in bytes.",
+        "quota_bytes": "Quota of the store, in bytes.",
         "snapshot_index": "Index of the last log entry included in this node's latest snapshot.",
         "snapshot_bytes": "Size of this node's latest snapshot file, in bytes.",
         "digest_index": "Log index of the last state digest that this node compared with its peers.",

@@ -1,0 +1,108 @@
+"""The replicated state: its parts, the values derived from them, and its feature level.
+
+Replicas that have applied the same entries have equal states. `machine.py` changes the state by applying entries,
+`snapshot.py` encodes it, and `restorer.py` decodes it. A new field must appear in the last two, because digests compare
+the encoded state.
+
+Commands do not belong here.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from danube_raft.kv import limits
+from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.digests import Digests
+from danube_raft.kv.history import History
+from danube_raft.kv.leases import Leases
+from danube_raft.kv.reserved import reserved_keys_for_level
+from danube_raft.kv.sessions import Sessions
+from danube_raft.kv.users import Users
+from danube_raft.wire.entry import unpack_configuration
+
+
+@lru_cache(maxsize=1)
+def _member_ids(packed_configuration: bytes) -> frozenset[int]:
+    return (
+        frozenset(member.node_id for member in unpack_configuration(packed_configuration).members)
+        if packed_configuration
+        else frozenset()
+    )
+
+
+class ReplicatedState:
+    """The whole replicated state of a node. Reads and watches use its `history`."""
+
+    def __init__(self) -> None:
+        self.history = History()
+        self.reserved = reserved_keys_for_level(1)
+        self.users = Users()
+        """An index derived from the user records. It also owns the accounts."""
+        self.leases = Leases()
+        self.sessions = Sessions()
+        self.alarms = Alarms()
+        self.origins: dict[int, tuple[int, int]] = {}
+        """The highest applied (boot epoch, batch seq) by node ID."""
+        self.etcd_urls: dict[int, str] = {}
+        """The etcd client URL by node ID."""
+        self.applied_index = 0
+        self.applied_term = 0
+        self.cluster_ms = 0
+        self.configuration = b""
+        """Payload of the last configuration entry."""
+        self.feature_level = 1
+        """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
+        self.unconfirmed_members: set[int] = set()
+        """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
+        self.has_user_copies = True
+        """Whether user records are copied to /users/ (`user_copies.py`)."""
+        self.stored_quota_bytes = 0
+        """The quota that an admin or a member's setting has stored, or 0 if none has. Always 0 below level 4."""
+        self.digests = Digests()
+        """Not part of the state: the digests and reports that were applied since this state was loaded."""
+        self.wall_ms = 0
+        """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
+
+    @property
+    def revision(self) -> int:
+        """The store revision."""
+        return self.history.revision
+
+    @property
+    def member_ids(self) -> frozenset[int]:
+        """The node IDs in the last applied configuration."""
+        return _member_ids(self.configuration)
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the state, which `quota_bytes` limits."""
+        lease_bytes = limits.LEASE_OVERHEAD_BYTES * len(self.leases)
+        return self.history.state_bytes + self.sessions.cached_bytes + lease_bytes
+
+    @property
+    def quota_bytes(self) -> int:
+        """The quota in effect."""
+        return self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the state has reached the quota, so that writes that need space are rejected."""
+        return self.state_bytes >= self.quota_bytes
+
+    def upgrade_feature_level(self, level: int) -> None:
+        """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
+        limits.check_feature_level(level)
+        if level > self.feature_level:
+            reserved_keys_for_level(level).migrate_users_and_counters(
+                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
+            )
+            if self.feature_level < 4 <= level:
+                self.unconfirmed_members = set(self.member_ids)
+            self.set_feature_level(level)
+
+    def set_feature_level(self, level: int) -> None:
+        """Switch to the rules of a feature level. The records that it requires must already exist."""
+        self.reserved, self.feature_level = reserved_keys_for_level(level), level
+        if level >= 3:
+            self.users.attach_accounts(self.users.accounts)

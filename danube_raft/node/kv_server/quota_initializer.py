@@ -1,0 +1,94 @@
+"""Stores this node's setting `quota_bytes` as the cluster's quota, or warns that the setting has no effect.
+
+The quota is replicated state, because every replica must reject the same writes. The setting is only its initial value:
+
+- While the cluster has stored no quota, every member that has the setting proposes it. The first proposal wins. This
+  covers a new cluster, an upgraded cluster once it reaches feature level 4, and data imported from etcd.
+- A stored quota changes only by `quota_set`, so a restart with an old configuration never undoes an admin's change.
+- A node whose setting differs from the quota warns once per start, and again after each change of the quota.
+
+A node without the setting does nothing here.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from danube_raft.kv.machine import Machine
+from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.wire.cluster_operations import QuotaInitOp
+from danube_raft.wire.entry import Entry
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+
+QUOTA_FEATURE_LEVEL = QuotaInitOp.declaration.feature_level
+CHECK_INTERVAL_MS = 1_000
+"""Interval between comparisons of the setting with the quota."""
+FEATURE_LEVEL_WAIT_MS = 30_000
+"""Cluster time after which a low feature level is reported. A new cluster raises its level well before."""
+
+log = logging.getLogger("danube_raft.kv_server")
+
+
+def should_init_quota(machine: Machine, configured_quota_bytes: int) -> bool:
+    """Whether the cluster can store a quota and has none, while this node specifies one."""
+    return (
+        configured_quota_bytes > 0 and machine.feature_level >= QUOTA_FEATURE_LEVEL and not machine.stored_quota_bytes
+    )
+
+
+class QuotaInitializer(Service):
+    """Proposes the setting `quota_bytes`, and compares it with the cluster's quota."""
+
+    def __init__(self, replica: Replica, admission: Admission, write_service: WriteService) -> None:
+        self._replica = replica
+        self._admission = admission
+        self._write_service = write_service
+        self._configured_quota_bytes = replica.config.quota_bytes
+        self._next_proposal_at = 0
+        self._last_compared_quota_bytes: int | None = None
+        """The stored quota at the last comparison with the setting."""
+
+    def start(self, now: int) -> None:  # noqa: ARG002
+        if self._configured_quota_bytes:
+            self.subscribe_to_applied_entries()
+            self.wake()
+
+    def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
+        """Propose without delay when the feature level rises."""
+        if self._replica.machine.feature_level >= QUOTA_FEATURE_LEVEL:
+            self.wake()
+
+    def tick(self, now: int) -> None:
+        machine = self._replica.machine
+        self.wake(now + CHECK_INTERVAL_MS)
+        # A node that still replays its log sees quotas that have since been replaced.
+        if not self._admission.caught_up or not self._replica.role.is_member:
+            return
+        if should_init_quota(machine, self._configured_quota_bytes):
+            if now >= self._next_proposal_at:
+                self._next_proposal_at = now + MAX_REQUEST_DURATION_MS
+                self._write_service.propose(QuotaInitOp(self._configured_quota_bytes))
+        elif machine.stored_quota_bytes or machine.cluster_ms >= FEATURE_LEVEL_WAIT_MS:
+            self.subscribe_to_applied_entries(False)
+            self._compare_setting_with_quota(machine)
+
+    def _compare_setting_with_quota(self, machine: Machine) -> None:
+        if machine.stored_quota_bytes == self._last_compared_quota_bytes:
+            return
+        self._last_compared_quota_bytes = machine.stored_quota_bytes
+        if machine.quota_bytes == self._configured_quota_bytes:
+            log.info("the cluster's quota is %d bytes, as the setting quota_bytes specifies", machine.quota_bytes)
+        elif machine.stored_quota_bytes:
+            log.warning(
+                "the setting quota_bytes (%d) has no effect, because the cluster has stored a quota of %d bytes; "
+                "change the quota with `danube-raft quota set`, or update the setting",
+                self._configured_quota_bytes, machine.quota_bytes,
+            )  # fmt: skip
+        else:
+            log.warning(
+                "the setting quota_bytes (%d) takes effect at feature level %d; the cluster has level %d, and its "
+                "quota is %d bytes until then",
+                self._configured_quota_bytes, QUOTA_FEATURE_LEVEL, machine.feature_level, machine.quota_bytes,
+            )  # fmt: skip
