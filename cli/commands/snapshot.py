@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, duration_option, parse_duration_ms, with_settings
 from ..output import Format, escape_controls, show_fields, warn
 from ..progress import ProgressBar
@@ -44,6 +45,7 @@ def save(
         ),
     ],
     wait: Annotated[str, duration_option("Maximum time to wait for a node to take the snapshot.")] = "10m",
+    consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
 ) -> None:
     """Save a snapshot of the running cluster to a file.
 
@@ -51,9 +53,9 @@ def save(
       danube-raft snapshot save backup.snap
       danube-raft snapshot save - | gzip > backup.snap.gz
 
-    The snapshot contains every write that was acknowledged before the command started. The command tries the endpoints
-    in order, and verifies the snapshot before it replaces an existing file. The last 32 bytes of the file are the
-    SHA-256 of the preceding bytes. This checksum is also printed.
+    The snapshot contains every write that was acknowledged before the command started, unless you pass --consistency
+    stale. The command tries the endpoints in order, and verifies the snapshot before it replaces an existing file. The
+    last 32 bytes of the file are the SHA-256 of the preceding bytes. This checksum is also printed.
 
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
     stored in $TMPDIR.
@@ -62,15 +64,15 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
-    with staged_output(file) as path:
-        endpoint, meta = _save_with_failover(settings, path, wait_ms)
+    with explain_consistency(consistency, "snapshot"), staged_output(file) as path:
+        endpoint, meta = _save_with_failover(settings, path, wait_ms, consistency)
     fields = meta._asdict() | {"file": str(file), "endpoint": endpoint, "sha256": meta.sha256.hex()}
     field_names = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
     with stdout_redirect:
         show_fields({key: fields[key] for key in field_names}, settings.format())
 
 
-def _save_with_failover(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
+def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistency: str) -> tuple[str, SnapshotMeta]:
     """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
@@ -79,16 +81,20 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int) -> tuple[s
 
     endpoints = Endpoints.parse(settings.endpoints).addresses
     check_writable(file)
+    node_error: Exception | None = None
     for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:
             with (
                 replace(settings, endpoints=endpoint).store() as store,
                 ProgressBar(f"waiting for a snapshot of {endpoint}") as progress,
             ):
-                return endpoint, save(store, file, wait_ms, progress)
-        except (NoConnection, NoLeader, NoSpace, Timeout):
+                return endpoint, save(store, file, wait_ms, progress, consistency)
+        except (NoConnection, NoLeader, NoSpace, Timeout) as error:
+            # The error of a node that responded explains more than that of a node that is down.
+            if node_error is None or not isinstance(error, NoConnection):
+                node_error = error
             if next_endpoint is None:
-                raise
+                raise node_error from None
         except (Corrupt, DiskFailed) as error:
             # If the disk of this machine is full, the snapshot of another node does not fit either.
             if next_endpoint is None or isinstance(error, DiskFull):

@@ -1,7 +1,7 @@
 """`danube-raft snapshot save`: fetch a snapshot from a running node, chunk by chunk, into a file.
 
-All chunks come from one node. The command first sends that node a linearizable read. Once the read returns, the node
-has applied every write that was acknowledged before the command started, so the snapshot contains those writes.
+All chunks come from one node. With a linearizable request, that node first applies every write that was acknowledged
+before the command started, so the snapshot contains those writes.
 
 The command writes to a temporary file in the target directory, fsyncs it and verifies all checksums. Only then does it
 rename the file, which replaces any existing file.
@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
-from danube_raft.errors import Corrupt, PermissionDenied, Timeout
+from danube_raft.errors import Corrupt, Timeout
 from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
@@ -39,18 +39,20 @@ def check_writable(file: Path) -> None:
         temp_path.unlink()
 
 
-def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar | None = None) -> SnapshotMeta:
+def save(
+    store: MetadataStore,
+    file: Path,
+    wait_ms: int,
+    progress: ProgressBar | None = None,
+    consistency: str = "linearizable",
+) -> SnapshotMeta:
     """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
 
     Raises Timeout if the node has taken no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
     DiskFailed, and the errors of the node.
     """
     progress = progress or ProgressBar("")
-    if not store.whoami()["admin"]:
-        # The error of the next request would suggest that permission to read a key is sufficient.
-        raise PermissionDenied("only admins may save a snapshot: use admin.key")
-    store.get("/", consistency="linearizable")
-    index, remote_meta = store.snapshot_take()
+    index, remote_meta = store.snapshot_take(consistency=consistency)
     deadline = time.monotonic() + wait_ms / 1000
     for _ in range(MAX_ATTEMPTS):
         while remote_meta is None:

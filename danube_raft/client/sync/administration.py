@@ -22,7 +22,7 @@ from danube_raft.client.core.operation import (
 )
 from danube_raft.client.record import LockInfo
 from danube_raft.client.sync.channel import run_in_thread, sleep_ms
-from danube_raft.client.sync.requests import StoreBase
+from danube_raft.client.sync.requests import Consistency, StoreBase
 from danube_raft.client.value import JSON
 from danube_raft.errors import (
     ClusterIdMismatch,
@@ -32,7 +32,7 @@ from danube_raft.errors import (
     Rejected,
     Uncertain,
 )
-from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.client import LINEARIZABLE, STALE
 from danube_raft.wire.cluster_operations import ChangeMembersOp, DiagnosticsOp, DigestOp, MembersOp, StatusOp, UsageOp
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import RangeOp
@@ -98,17 +98,25 @@ class Administration(StoreBase):
         """
         return self._send(build_request(WhoamiOp(), lambda result: result.identity))
 
-    def snapshot_take(self, index: int = 0) -> tuple[int, SnapshotInfo | None]:
-        """Request a snapshot that includes the log up to `index`.
+    def snapshot_take(self, index: int = 0, *, consistency: Consistency = None) -> tuple[int, SnapshotInfo | None]:
+        """Request a snapshot that includes the log up to `index`. Use a client with a single endpoint.
 
         Args:
             index: A log index. 0 means the node's applied index.
+            consistency: Consistency level if `index` is 0. Defaults to the client's level. With `"linearizable"`, the
+                snapshot contains every write that was acknowledged before the call. `"stale"` works without a quorum,
+                also on a node that has restarted, but the snapshot may lack acknowledged writes.
 
         Returns:
             The index, and the snapshot's metadata. If the metadata is None, the snapshot is not ready: call this method
             again with the returned index.
         """
-        return self._send(operation.snapshot_take(index))
+        if index:
+            # The index alone determines what the snapshot must contain.
+            return self._send(operation.snapshot_take(index), STALE)
+        if (consistency or self._consistency) == LINEARIZABLE:
+            self._call(operation.empty_read(), LINEARIZABLE)
+        return self._send(operation.snapshot_take(index), consistency)
 
     def snapshot_chunk(self, meta: SnapshotInfo, offset: int) -> bytes | None:
         """Read up to 1 MiB of a snapshot file.

@@ -55,6 +55,8 @@ ENOUGH_DISK_SPACE_STATUS = DiskSpaceStatus(low=False)
 UNKNOWN_INDEX = -1
 FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
+_OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
+"""Their results contain records, so they need the same up-to-date state and permissions as a read."""
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -96,9 +98,8 @@ class Admission(Service):
                 f"this node belongs to cluster {cluster_id}, but the request is for cluster "
                 f"{min_revision[MIN_REVISION_CLUSTER_ID]}: use endpoints of one cluster only"
             )
-        # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
         op_declaration = OPERATIONS[request.fields[OP]]
-        op_kind = READ if op_declaration.name == "lock_list" else op_declaration.kind
+        op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if op_kind == WRITE:

@@ -122,9 +122,7 @@ class KvServer(Handler):
         self._applied_index_reporter = AppliedIndexReporter(config)
 
         read_queue = self._read_queue = ReadQueue(replica)
-        self.snapshots = SnapshotService(
-            replica, read_queue, files, start_job, self._replace_state, lambda: self.admission.caught_up
-        )
+        self.snapshots = SnapshotService(replica, read_queue, files, start_job, self._replace_state)
         self.watches = WatchService(replica, read_queue)
         self.admission = Admission(replica)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)

@@ -131,7 +131,7 @@ def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: SnapshotEncoder)
 class SnapshotService(Service):
     """Takes, verifies and loads the snapshots of one node.
 
-    `replace_state` replaces the state of the whole kv-server. `is_caught_up` returns whether the node serves clients.
+    `replace_state` replaces the state of the whole kv-server.
     """
 
     def __init__(
@@ -141,7 +141,6 @@ class SnapshotService(Service):
         files: SnapshotFiles,
         start_job: StartJob,
         replace_state: Callable[[Machine, int], None],
-        is_caught_up: Callable[[], bool],
     ) -> None:
         self.operations = {
             **route(SnapshotTakeOp, self._serve_take_snapshot_request),
@@ -158,7 +157,6 @@ class SnapshotService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._replace_state = replace_state
-        self._is_caught_up = is_caught_up
         self._job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
         self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
@@ -393,9 +391,9 @@ class SnapshotService(Service):
         The applied index is at least the index of any linearizable read that this node has served. A client that first
         performs such a read therefore gets a snapshot with every write that was acknowledged before the read.
         """
-        if not self._is_caught_up():
-            raise NoLeader("this node has just started and has not caught up yet; retry shortly")
         applied_index = self._replica.machine.applied_index
+        if not applied_index:
+            raise NoLeader("this node has not applied any entry yet; try another node")
         index = op.index or applied_index
         newest = self.files.newest
         if newest is not None and newest.index >= index:

@@ -21,19 +21,13 @@ class FakeStore:
         self.replacement_count = 0
         """The number of downloads during which the snapshot disappears after the first chunk."""
         self.chunk_bytes = 1_000
-        self.admin = True
+        self.is_permitted = True
 
-    def whoami(self):
-        """Report an admin, unless a test overrides `admin`."""
-        return {"admin": self.admin}
-
-    def get(self, key, consistency):
-        """Record the read that precedes the snapshot."""
-        self.requests.append(("get", consistency))
-
-    def snapshot_take(self, index=0):
+    def snapshot_take(self, index=0, consistency=None):
         """Return the index, and the metadata once the snapshot is ready."""
-        self.requests.append(("take", index))
+        if not self.is_permitted:
+            raise PermissionDenied("user app may not use snapshot_take")
+        self.requests.append((index, consistency))
         self.polls_until_ready -= 1
         return self.meta.index, self.meta if self.polls_until_ready < 0 else None
 
@@ -57,7 +51,7 @@ def failures(store, monkeypatch):
     """The errors that successive downloads raise, last item first. Downloads succeed once the list is empty."""
     errors = []
 
-    def save(client, file, wait_ms, progress):
+    def save(client, file, wait_ms, progress, consistency):
         if errors:
             raise errors.pop()
         file.write_bytes(store.data)
@@ -67,9 +61,9 @@ def failures(store, monkeypatch):
     return errors
 
 
-def test_save_requires_admin(store, tmp_path):
-    store.admin = False
-    with pytest.raises(PermissionDenied, match="only admins may save a snapshot"):
+def test_save_requires_permission(store, tmp_path):
+    store.is_permitted = False
+    with pytest.raises(PermissionDenied, match="may not use snapshot_take"):
         snapshot_download.save(store, tmp_path / "out.snap", 1_000)
     assert not store.requests
 
@@ -83,12 +77,12 @@ def test_save_writes_private_file_and_leaves_no_temp_file(store, tmp_path):
     assert file.stat().st_mode & 0o077 == 0, "a backup contains all data of the store"
 
 
-def test_save_sends_linearizable_read_before_taking_snapshot(store, tmp_path):
-    """The read precedes the snapshot, and each later poll names the index that the first poll returned."""
+def test_save_requests_linearizable_snapshot_by_default(store, tmp_path):
+    """Each later poll names the index that the first poll returned."""
     store.polls_until_ready = 2
     snapshot_download.save(store, tmp_path / "out", 1_000)
     index = store.meta.index
-    assert store.requests == [("get", "linearizable"), ("take", 0), ("take", index), ("take", index)]
+    assert store.requests == [(0, "linearizable"), (index, None), (index, None)]
 
 
 @pytest.mark.parametrize("corruption", ["flip", "short", "other"])

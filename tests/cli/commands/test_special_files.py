@@ -80,7 +80,7 @@ def test_snapshot_to_terminal_is_rejected(run):
 def test_stdout_receives_only_the_snapshot(run, tmp_path, monkeypatch, name):
     meta = read_meta(save_snapshot(tmp_path))
 
-    def save(store, file, wait_ms, progress):
+    def save(store, file, wait_ms, progress, consistency):
         file.write_bytes(b"snapshot")
         return meta
 

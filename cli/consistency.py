@@ -1,0 +1,49 @@
+"""The option `--consistency` of the commands that copy data out of the cluster, such as `snapshot save` and `export`.
+
+They are linearizable by default, which needs a quorum. After quorum loss, their error suggests `--consistency stale`.
+A stale result always comes with a warning, because nothing in it shows that writes are missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+from typing import Annotated
+
+from .options import option_without_env
+from .output import warn
+
+
+class CopyConsistency(StrEnum):
+    """Values of the option. A session read would be a stale read, because a command starts a new session."""
+
+    LINEARIZABLE = "linearizable"
+    STALE = "stale"
+
+
+CopyConsistencyOption = Annotated[
+    CopyConsistency,
+    option_without_env(
+        "linearizable|stale",
+        "Consistency level. `stale` works without a quorum, but the result may lack acknowledged writes.",
+        "--consistency",
+        case_sensitive=False,
+    ),
+]
+
+
+@contextmanager
+def explain_consistency(consistency: CopyConsistency, result_name: str) -> Iterator[None]:
+    """Warn after a stale read, or add the remedy to the error of a linearizable read that lacked a quorum."""
+    from danube_raft.errors import NoLeader, Timeout
+
+    try:
+        yield
+    except (NoLeader, Timeout) as error:
+        if consistency is CopyConsistency.STALE:
+            raise
+        remedy = f"Without a quorum, pass --consistency stale; the {result_name} may then lack acknowledged writes"
+        raise type(error)(f"{error.message}. {remedy}", error.details) from None
+    if consistency is CopyConsistency.STALE:
+        warn(f"the {result_name} may lack acknowledged writes, because it was read with --consistency stale")
