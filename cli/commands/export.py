@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import base64
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ..options import Settings, parse_key_argument, with_settings
-from ..output import compact_json, print_line
+from ..output import print_line
 from ..progress import ProgressBar
 from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_revision_errors
 
@@ -54,26 +53,18 @@ def export(
 
 def _print_dump(records: Iterator[Record], fetch_total_key_count: Callable[[], int]) -> None:
     """Print the listing. Nothing is printed if the first page fails."""
-    exported_count, json_header = 0, '{"kvs":['
+    from ..migrate.dump_format import format_dump
+
     progress = ProgressBar("exporting", unit="keys")
+
+    def with_progress() -> Iterator[Record]:
+        for progress.done, record in enumerate(records, 1):
+            if progress.done == MIN_KEYS_FOR_PROGRESS_BAR:
+                progress.total = fetch_total_key_count()
+            yield record
+
     # On a terminal, the keys themselves show the progress.
     with nullcontext() if sys.stdout.isatty() else progress:
-        for record in records:
-            sys.stdout.write(("," if exported_count else json_header) + compact_json(_to_etcdctl_json(record)))
-            progress.done = exported_count = exported_count + 1
-            if exported_count == MIN_KEYS_FOR_PROGRESS_BAR:
-                progress.total = fetch_total_key_count()
-    print_line(f'{"" if exported_count else json_header}],"count":{exported_count}}}')
-
-
-def _to_etcdctl_json(record: Record) -> dict[str, Any]:
-    from danube_raft.wire.byte_key import key_bytes
-
-    fields = {
-        "key": base64.b64encode(key_bytes(record.key)).decode(),
-        "create_revision": record.create_revision,
-        "mod_revision": record.mod_revision,
-        "version": record.version,
-        "value": base64.b64encode(record.raw or b"").decode(),
-    }
-    return {**fields, "lease": record.lease} if record.lease else fields
+        for chunk in format_dump(with_progress()):
+            sys.stdout.write(chunk)
+    print_line("")

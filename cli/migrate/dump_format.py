@@ -14,13 +14,18 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
+from ..output import compact_json
 from .counters import COUNTER_MAX
 from .revision_order import KeyChange
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import Record
 
 MAX_RECORD_BYTES = 1_500_000
 """Maximum combined size of a key and its value, slightly below the request size limit."""
@@ -94,6 +99,26 @@ class Dump:
             self.rejected_keys[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
+
+
+def format_dump(records: Iterable[Record]) -> Iterator[str]:
+    """Yield the dump of `records` in chunks, without a final newline. No chunk precedes the first record."""
+    from danube_raft.wire.byte_key import key_bytes
+
+    key_count, header = 0, '{"kvs":['
+    for record in records:
+        fields: dict[str, str | int] = {
+            "key": base64.b64encode(key_bytes(record.key)).decode(),
+            "create_revision": record.create_revision,
+            "mod_revision": record.mod_revision,
+            "version": record.version,
+            "value": base64.b64encode(record.raw or b"").decode(),
+        }
+        if record.lease:
+            fields["lease"] = record.lease
+        yield ("," if key_count else header) + compact_json(fields)
+        key_count += 1
+    yield f'{"" if key_count else header}],"count":{key_count}}}'
 
 
 def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -87,6 +87,12 @@ class RestoreScope:
         """Yield the current keys."""
         for record in self._read_exact_key(None) if self.exact else self._read_prefix():
             yield record_to_key_version(record, self._is_counter(record))
+
+    def current_versions_of(self, keys: Iterable[bytes]) -> Iterator[KeyVersion]:
+        """Yield the current version of each of these keys that exists, in the given order."""
+        for record in self.store.get_many(map(to_key, keys), consistency="linearizable"):
+            if record is not None:
+                yield record_to_key_version(record, self._is_counter(record))
 
     def _read_exact_key(self, revision: int | None) -> Iterator[Record]:
         record = self.store.get(self.prefix, revision=revision, consistency="linearizable")
