@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
-          description: Save a backup, then delete unused keys or compact the history that you no longer need.
+          description: Delete unused keys and compact the history, or raise the quota with `danube-raft quota set`.
 
       - alert: DanubeRaftSlowDisk
         expr: histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[5m])) > 0.25

@@ -138,7 +138,9 @@ def recover(
     config = _load_node_config(options)
     _warn_about_unknown_variables()
     _reject_if_cluster_has_leader(config)
-    _recover(config, None if snapshot is None else _read_snapshot(snapshot, skip_unsupported, bump_revision), yes)
+    _recover(
+        config, None if snapshot is None else _read_snapshot(config, snapshot, skip_unsupported, bump_revision), yes
+    )
 
 
 def _load_node_config(options: Mapping[str, Any]) -> Config:
@@ -164,7 +166,7 @@ def _warn_about_unknown_variables() -> None:
         warn(message)
 
 
-def _read_snapshot(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> SurvivingState:
+def _read_snapshot(config: Config, snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> SurvivingState:
     """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
     from danube_raft.errors import InvalidArgument
     from danube_raft.offline.recover import read_snapshot
@@ -172,7 +174,7 @@ def _read_snapshot(snapshot: Path, skip_unsupported: bool, bump_revision: bool) 
     from .snapshot import snapshot_path
 
     with snapshot_path(snapshot) as path, ProgressBar("reading the snapshot"):
-        state = read_snapshot(path, bump_revision)
+        state = read_snapshot(path, bump_revision, config.quota_bytes)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
             warn(escape_controls(f"unsupported: {text}"))

@@ -2,31 +2,92 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
+from danube_raft.wire.cluster_operations import QuotaSetOp
+from danube_raft.wire.status import NodeStatus, QuotaStatus
 
 from ..output import format_bytes
 from .finding import OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
+FULL_STORE_REMEDY = "delete keys and run `danube-raft compact`, or raise the quota with `danube-raft quota set`"
+HISTORY_OVERSHOOT_FACTOR = 1.25
+"""The history exceeds `history_max_bytes` by this factor before it is compacted."""
+
+
+def node_quota_bytes(status: NodeStatus) -> int:
+    """The quota in a node's status. Releases up to 0.3.0 do not report it, and always have the default."""
+    return status.get("quota_bytes", DEFAULT_QUOTA_BYTES)
+
+
+def find_usage(survey: Survey) -> QuotaStatus | None:
+    """The quota and the size of the store on the most up-to-date node, or None if no node has reported them."""
+    statuses = [node.status for node in survey.responding_nodes if "state_bytes" in node.status]
+    if not statuses:
+        return None
+    newest_status = max(statuses, key=lambda status: status.get("applied_index", 0))
+    return {"quota_bytes": node_quota_bytes(newest_status), "state_bytes": newest_status["state_bytes"]}
+
+
+def describe_usage(usage: QuotaStatus) -> str:
+    """Describe how much of its quota the store uses."""
+    return f"the store uses {format_bytes(usage['state_bytes'])} of {format_bytes(usage['quota_bytes'])}"
+
 
 def check_storage_quota(survey: Survey) -> list[Finding]:
-    """Warn before the store reaches its quota. The `nodes` check reports a store or disk that is already full."""
-    statuses = [node.status for node in survey.responding_nodes if node.status.get("disk_free_bytes") is not None]
+    """Warn before the store reaches its quota, and about settings that conflict with the quota."""
+    usage = find_usage(survey)
+    if usage is None:
+        return []
+    statuses = [node.status for node in survey.responding_nodes]
+    return [
+        *_check_usage(statuses, usage),
+        *_check_quota_settings(survey, usage["quota_bytes"]),
+        *check_history_fits_quota(statuses, usage["quota_bytes"]),
+    ]
+
+
+def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list[Finding]:
+    """The `nodes` check reports a store or disk that is already full."""
+    statuses = [status for status in all_statuses if status.get("disk_free_bytes") is not None]
     if not statuses or any(status["low_space"] or status["read_only"] or status["full"] for status in statuses):
         return []
-    state_bytes = max(status["state_bytes"] for status in statuses)
-    quota_bytes = max(statuses, key=lambda status: status["applied_index"]).get("quota_bytes", DEFAULT_QUOTA_BYTES)
-    text = f"the store uses {format_bytes(state_bytes)} of {format_bytes(quota_bytes)}"
-    if state_bytes > 0.8 * quota_bytes:
-        return [
-            Finding(
-                WARNING,
-                text,
-                "save a backup, then delete unused keys or compact the history that you no longer need",
-            )
-        ]
+    if usage["state_bytes"] > 0.8 * usage["quota_bytes"]:
+        return [Finding(WARNING, describe_usage(usage), f"save a backup, then {FULL_STORE_REMEDY}")]
     free_bytes = min(status["disk_free_bytes"] or 0 for status in statuses)
-    return [Finding(OK, f"{text}; the fullest disk has {format_bytes(free_bytes)} free")]
+    return [Finding(OK, f"{describe_usage(usage)}; the fullest disk has {format_bytes(free_bytes)} free")]
+
+
+def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
+    """Report each node whose setting `quota_bytes` has no effect."""
+    findings = []
+    required_level = QuotaSetOp.declaration.feature_level
+    for node in survey.responding_nodes:
+        configured_bytes = node.status.get("configured_quota_bytes", 0)
+        if configured_bytes in (0, quota_bytes):
+            continue
+        text = f"{node.name} has quota_bytes = {configured_bytes}, but the cluster's quota is {quota_bytes} bytes"
+        remedy = (
+            f"finish the upgrade: the setting takes effect at feature level {required_level}"
+            if node.status["feature_level"] < required_level
+            else f"change the setting, or apply it with `danube-raft quota set {configured_bytes}`"
+        )
+        findings.append(Finding(WARNING, text, remedy))
+    return findings
+
+
+def check_history_fits_quota(statuses: Iterable[NodeStatus], quota_bytes: int) -> list[Finding]:
+    """Warn if overwrites alone can fill the store, because the quota never triggers a compaction."""
+    history_max_bytes = max((status.get("history_max_bytes", 0) for status in statuses), default=0)
+    if HISTORY_OVERSHOOT_FACTOR * history_max_bytes < quota_bytes:
+        return []
+    text = (
+        f"the history alone can fill the quota of {format_bytes(quota_bytes)}, because history_max_bytes is "
+        f"{format_bytes(history_max_bytes)}"
+    )
+    return [Finding(WARNING, text, f"set history_max_bytes to {quota_bytes // 4} or less on every node")]
 
 
 def check_alarms(survey: Survey) -> list[Finding]:

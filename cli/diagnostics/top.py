@@ -32,7 +32,7 @@ from .doctor import DIAGNOSTICS_TIMEOUT
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
-    from danube_raft.wire.status import NodeUsage, SlowRequest, UsageCounts
+    from danube_raft.wire.status import NodeUsage, QuotaStatus, SlowRequest, UsageCounts
 
     from .survey import Survey
 
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         """The load on all nodes. A row of `clients` or `prefixes` has a `<name>_per_s` key for each rate."""
 
         window_ms: int
+        quota: QuotaStatus | None
         missing: list[str]
         clients: list[dict[str, Any]]
         prefixes: list[dict[str, Any]]
@@ -82,6 +83,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     """Return the combined load of all responding nodes. If no node reports its load, raise one node's error."""
     from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
 
+    from .space import find_usage
     from .survey import SurveyedNode, map_concurrently
 
     def query_usage(node: SurveyedNode) -> NodeUsage | DanubeRaftError:
@@ -120,6 +122,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     ]
     return {
         "window_ms": max(usage["window_ms"] for usage in usages.values()),
+        "quota": find_usage(survey),
         "missing": [name for name in responses if name not in usages],
         "clients": _sum_rates_by_group(clients, sort_column),
         "prefixes": _sum_rates_by_group(prefixes, sort_column),
@@ -170,6 +173,8 @@ def _format_rates(row: dict[str, Any]) -> list[str]:
 
 def format_load(load: ClusterLoad, limit: int) -> list[str]:
     """Format the client, prefix and slowest-request tables."""
+    from .space import describe_usage
+
     rate_headers = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
     missing_nodes_text = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
     client_rows = [[_format_client(row), row["user"] or "-", *_format_rates(row)] for row in load["clients"][:limit]]
@@ -186,6 +191,7 @@ def format_load(load: ClusterLoad, limit: int) -> list[str]:
     ]
     return [
         escape_controls(f"load over the last {format_duration(load['window_ms'])}{missing_nodes_text}"),
+        *([describe_usage(quota)] if (quota := load.get("quota")) else []),
         "",
         *format_table(("CLIENT", "USER", *rate_headers), client_rows),
         "",
@@ -236,7 +242,7 @@ def top(
             width, height = shutil.get_terminal_size()
             print_line(
                 CLEAR_SCREEN
-                + "\n".join(truncate(width, text) for text in format_load(load, limit or max(1, (height - 8) // 3)))
+                + "\n".join(truncate(width, text) for text in format_load(load, limit or max(1, (height - 9) // 3)))
             )
             survey = surveyor.collect()
         if output_format is Format.JSON:

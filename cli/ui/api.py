@@ -28,6 +28,7 @@ from danube_raft.wire.status import CLIENT_CONNECTIONS
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
 from ..diagnostics.election_log import merge_election_events
 from ..diagnostics.latency import FSYNC_STALL_MS
+from ..diagnostics.space import node_quota_bytes
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import parse_json
@@ -83,6 +84,7 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
             name: status.get(name)
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
+        "quota_bytes": node_quota_bytes(status) if "state_bytes" in status else None,
         "is_stuck": diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS,
         "low_space": bool(status.get("low_space") or status.get("read_only")),
         "version": status.get("version", "0.1.0") if status else None,

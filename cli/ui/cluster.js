@@ -221,7 +221,10 @@ export async function refreshCluster() {
   const newest = cluster.nodes.filter(node => node.revision).sort((a, b) => b.revision - a.revision)[0];
   $("totals").textContent = !newest
     ? ""
-    : (newest.keys == null ? "" : `${plural(newest.keys, "key")} · ${formatBytes(newest.state_bytes)} · `) +
+    : (newest.keys == null
+        ? ""
+        : `${plural(newest.keys, "key")} · ` +
+          `${formatBytes(newest.state_bytes)} of ${formatBytes(newest.quota_bytes)} · `) +
       `revision ${formatCount(newest.revision)}`;
   redrawCluster();
 }

@@ -8,6 +8,9 @@ A file has one of three origins:
 
 In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a
 counter never decreases, and the record of a user follows the user's roles in etcd.
+
+The state in a file that etcd wrote last must fit the quota, if necessary without its older history. The state in a
+node's own file is never reduced, because it may exceed a quota that an admin has lowered.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import MAX_INTEGER, MAX_REQUEST_BYTES
+from danube_raft.wire.limits import MAX_INTEGER, MAX_QUOTA_BYTES, MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
@@ -62,8 +65,12 @@ class EtcdFile(NamedTuple):
     unsupported_keys: frozenset[bytes]
 
 
-def read_etcd_file(descriptor: int, on_progress: Callable[[int], None] = lambda _: None) -> EtcdFile:
+def read_etcd_file(
+    descriptor: int, on_progress: Callable[[int], None] = lambda _: None, import_quota_bytes: int = 0
+) -> EtcdFile:
     """Read an open file, which stays locked against etcd until it is closed. `on_progress` receives a percentage.
+
+    `import_quota_bytes` is the quota that a file of etcd must fit. 0 means the quota in the file, or else the default.
 
     Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
     """
@@ -73,7 +80,7 @@ def read_etcd_file(descriptor: int, on_progress: Callable[[int], None] = lambda 
         raise DataDirInUse(
             "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
         ) from None
-    return _MachineBuilder(BoltReader(descriptor, on_progress)).build()
+    return _MachineBuilder(BoltReader(descriptor, on_progress), import_quota_bytes).build()
 
 
 def _read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
@@ -94,7 +101,7 @@ def _check_version(meta: Mapping[bytes, bytes]) -> None:
 
 
 class _MachineBuilder:
-    def __init__(self, file: BoltReader) -> None:
+    def __init__(self, file: BoltReader, import_quota_bytes: int) -> None:
         if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
         self._file = file
@@ -102,6 +109,10 @@ class _MachineBuilder:
         self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_untouched_by_etcd = has_supplement and file.meta.transaction_id <= INITIAL_TRANSACTION_ID
         self._machine = Machine()
+        self._machine.stored_quota_bytes = self._supplement.stored_quota_bytes
+        self._max_state_bytes = (
+            MAX_INTEGER if self._is_untouched_by_etcd else import_quota_bytes or self._machine.quota_bytes
+        )
         self._unsupported_reasons: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
@@ -187,7 +198,7 @@ class _MachineBuilder:
             )
 
     def _read_history(self, compaction_revision: int) -> History:
-        reader = RevisionReader(self._supplement.revision, dict(self._supplement.created_ms))
+        reader = RevisionReader(self._supplement.revision, dict(self._supplement.created_ms), self._max_state_bytes)
         history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_untouched_by_etcd)
         self._unsupported_reasons += [
             f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported_reasons.items()
@@ -275,12 +286,12 @@ class _MachineBuilder:
 
     def _shrink_history_to_quota(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
-        shrink_history(history, limits.DEFAULT_QUOTA_BYTES - (machine.state_bytes - history.state_bytes))
-        # A full store of danube-raft may exceed the quota slightly, and its backup must still be restorable.
-        if machine.state_bytes >= limits.DEFAULT_QUOTA_BYTES and not self._is_untouched_by_etcd:
+        shrink_history(history, self._max_state_bytes - (machine.state_bytes - history.state_bytes))
+        if machine.state_bytes >= self._max_state_bytes:
             raise NoSpace(
                 f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
-                f"{limits.DEFAULT_QUOTA_BYTES}; delete keys in etcd and take another snapshot"
+                f"{self._max_state_bytes}; specify a larger `quota_bytes` (at most {MAX_QUOTA_BYTES >> 30} GiB) for "
+                "`danube-raft node recover`, or delete keys in etcd and take another snapshot"
             )
         if history.compaction_revision > compaction_revision:
             self._warnings.append(

@@ -21,7 +21,6 @@ from typing import Final
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import protobuf
 from danube_raft.etcd_file.buckets import REVISION_STRUCT, TOMBSTONE_SUFFIX, pack_revision, quote_name
-from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
@@ -77,10 +76,11 @@ class RevisionReader:
 
     Reserved keys are accepted up to `trusted_revision`, because danube-raft wrote those. In etcd they are ordinary
     keys, so any writer could make itself an admin with one. `created_ms` maps a create revision to its time. Other keys
-    get 0, which means unknown.
+    get 0, which means unknown. Older history is dropped whenever the history reaches `max_state_bytes`.
     """
 
-    def __init__(self, trusted_revision: int, created_ms_by_revision: Mapping[int, int]) -> None:
+    def __init__(self, trusted_revision: int, created_ms_by_revision: Mapping[int, int], max_state_bytes: int) -> None:
+        self._max_state_bytes = max_state_bytes
         self._max_reserved_key_revision = trusted_revision
         self._created_ms_by_revision = created_ms_by_revision
         self._last_revision = 1
@@ -116,7 +116,7 @@ class RevisionReader:
                 records[key] = event
         revision = max(1, compaction_revision + bool(oldest_events))
         history = History.restore(revision, compaction_revision, records, version_chains, list(oldest_events.values()))
-        _replay_versions(history, versions)
+        _replay_versions(history, versions, self._max_state_bytes)
         history.revision = max(history.revision, self._last_revision)
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
         was_previously_imported = any(
@@ -169,7 +169,7 @@ def _value_too_large_message() -> str:
     return f"its value is larger than {MAX_VALUE_BYTES} bytes"
 
 
-def _replay_versions(history: History, versions: Iterable[Record]) -> None:
+def _replay_versions(history: History, versions: Iterable[Record], max_state_bytes: int) -> None:
     changed_keys: set[AnyKey] = set()
     has_duplicate_key = False
     for version in versions:
@@ -177,7 +177,7 @@ def _replay_versions(history: History, versions: Iterable[Record]) -> None:
         if revision > history.revision:
             if has_duplicate_key:
                 history.compact(history.revision)
-            shrink_history(history, limits.DEFAULT_QUOTA_BYTES)
+            shrink_history(history, max_state_bytes)
             changed_keys.clear()
             has_duplicate_key = False
         old_record = history.records.get(key)

@@ -27,9 +27,10 @@ from danube_raft.wire import codec
 from danube_raft.wire.commands import SessionId
 
 BUCKET: Final = b"danube-raft"
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Format 2 adds the quota. A state without a stored quota is written in format 1, which release 0.3.0 reads."""
 ITEMS_PER_BLOCK: Final = 1_000
-_HEADER_FIELD_COUNT: Final = 5
+_HEADER_FIELD_COUNT: Final = 6
 
 
 class LeaseDetails(NamedTuple):
@@ -73,6 +74,7 @@ class Supplement(NamedTuple):
     compaction_revision: int = 0
     cluster_ms: int = 0
     next_lease_id: int = 1
+    stored_quota_bytes: int = 0
     created_ms: Sequence[tuple[int, int]] = ()
     """(create revision, time): the keys that one revision creates share their time."""
     counters: Sequence[tuple[str, int]] = ()
@@ -83,7 +85,9 @@ class Supplement(NamedTuple):
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
-        sections: list[Any] = [(FORMAT_VERSION, *self[:_HEADER_FIELD_COUNT]), *self[_HEADER_FIELD_COUNT:]]
+        header_fields = self[:_HEADER_FIELD_COUNT]
+        header = (FORMAT_VERSION, *header_fields) if self.stored_quota_bytes else (1, *header_fields[:-1])
+        sections: list[Any] = [header, *self[_HEADER_FIELD_COUNT:]]
         for section_number, items in enumerate(sections):
             for block_number, start_index in enumerate(range(0, len(items), ITEMS_PER_BLOCK)):
                 data = codec.pack(items[start_index : start_index + ITEMS_PER_BLOCK])
@@ -105,9 +109,11 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
                     f"{FORMAT_VERSION}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
-        _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id = header
+        if header[0] == 1:
+            header.append(0)
+        _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, stored_quota_bytes = header
         return Supplement(
-            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id,
+            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, stored_quota_bytes,
             list(dict(created_ms).items()), list(dict(counters).items()),
             list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)),
             list(starmap(SavedSession, sessions)),

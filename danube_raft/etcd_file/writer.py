@@ -122,6 +122,7 @@ def _build_supplement(machine: Machine, cluster_id: int, users: list[auth.Record
         compaction_revision=history.compaction_revision,
         cluster_ms=machine.cluster_ms,
         next_lease_id=machine.leases.next_id,
+        stored_quota_bytes=machine.stored_quota_bytes,
         created_ms=list(created_ms.items()),
         counters=counters,
         leases=leases,

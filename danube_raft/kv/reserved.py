@@ -16,6 +16,7 @@ default.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 from danube_raft.errors import InvalidArgument
@@ -133,19 +134,17 @@ class ReservedKeys:
             history.put(None, next_version(None, new_key, value or b"", revision, 0, wall_ms))
 
 
-def client_view(history: History, record: Record) -> Record:
+def client_view(history: History, record: Record, pending_keys: Container[object] = ()) -> Record:
     """The record as clients see it: the mark of a counter has a JSON value.
 
     The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
-    changed."""
+    changed. `pending_keys` are the keys that the reading transaction has written so far."""
     key = record[KEY]
     if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKER_KEYS_PREFIX):
         return record
-    return (
-        (key, b"{}", *record[CREATE_REVISION:])
-        if COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKER_KEYS_PREFIX) in history.records
-        else record
-    )
+    counter_key = COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKER_KEYS_PREFIX)
+    is_mark = counter_key in history.records or (key in pending_keys and counter_key in pending_keys)
+    return (key, b"{}", *record[CREATE_REVISION:]) if is_mark else record
 
 
 def count_reserved_prefix_keys(history: History) -> int:

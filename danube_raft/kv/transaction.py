@@ -180,11 +180,16 @@ class TxnDraft:
         if field == EXISTS:
             return (key in self._records) is expected
         if end is None:
-            return _record_satisfies_condition(self._records.get(key), field, relation, expected)
+            record = self._records.get(key)
+            return _record_satisfies_condition(
+                self._to_comparable_record(record) if record else None, field, relation, expected
+            )
         key_in_range = None
         for key_in_range in self._history.keys(key, end or None):
             self._consume_read_budget(0)
-            if not _record_satisfies_condition(self._records[key_in_range], field, relation, expected):
+            if not _record_satisfies_condition(
+                self._to_comparable_record(self._records[key_in_range]), field, relation, expected
+            ):
                 return False
         return key_in_range is not None or _record_satisfies_condition(None, field, relation, expected)
 
@@ -344,7 +349,7 @@ class TxnDraft:
                 records.append(self._prepare_record_for_result(without_value(record) if keys_only else record))
             else:
                 self._consume_read_budget(0)
-                records.append(record)
+                records.append(self._to_comparable_record(record))
         if not is_sorted_by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             has_more = limit is not None and len(records) > limit
@@ -402,7 +407,13 @@ class TxnDraft:
 
     def _to_client_visible_record(self, record: Record) -> Record:
         """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
-        return record if record[VALUE] or self._feature_level < 3 else client_view(self._history, record)
+        if record[VALUE] or self._feature_level < 3:
+            return record
+        return client_view(self._history, record, self.changes if self._feature_level >= 4 else ())
+
+    def _to_comparable_record(self, record: Record) -> Record:
+        """The record as conditions and sorting see it: as in a read from feature level 4 on, and as stored before."""
+        return record if record[VALUE] or self._feature_level < 4 else self._to_client_visible_record(record)
 
     def _add_read_cost_of_prior_writes(self) -> None:
         if self._feature_level >= 3:

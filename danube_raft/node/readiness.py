@@ -61,6 +61,7 @@ def fault_reasons(status: CoreStatus) -> list[str]:
         )
     if status.get("full"):
         reasons.append(
-            "the store is full and rejects writes that increase its size; delete keys or compact the history"
+            "the store is full and rejects writes that increase its size; delete keys and compact the history, or "
+            "raise the quota with `danube-raft quota set`"
         )
     return reasons

@@ -22,6 +22,7 @@ from typing import IO, Final, NamedTuple
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.etcd_file.bolt_reader import is_bolt_file
 from danube_raft.storage.snapshot_file import MAGIC
+from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 CHUNK_BYTES: Final = 1 << 20
 GZIP: Final = "gzip"
@@ -70,10 +71,10 @@ def _is_snapshot(file_head: bytes) -> bool:
 SNAPSHOT_CONTENT: Final = ContentType(
     "a snapshot",
     _is_snapshot,
-    16 << 30,
+    2 * MAX_QUOTA_BYTES,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )
-"""The limit is twice the largest database size that etcd recommends."""
+"""The limit is twice the highest quota, because the pages of etcd's format may be only half full."""
 DUMP_CONTENT: Final = ContentType(
     "JSON",
     lambda file_head: file_head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),

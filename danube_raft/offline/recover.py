@@ -73,10 +73,22 @@ class SurvivingState(NamedTuple):
             f"time of that entry: {self.time.describe()}",
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
+            *_describe_quota(self.machine),
             *_describe_users_and_roles(self.machine.users),
             *[f"left out: {text}" for text in self.omissions],
             *[f"warning: {text}" for text in self.warnings],
         ]
+
+
+def _describe_quota(machine: Machine) -> list[str]:
+    """Show a stored quota, because it takes precedence over the node's setting."""
+    lines = [f"quota: {machine.quota_bytes} bytes"] if machine.stored_quota_bytes else []
+    if machine.is_full:
+        lines.append(
+            f"warning: the state has {machine.state_bytes} bytes, so the store is full. It is recovered completely; "
+            "raise the quota with `danube-raft quota set` after the node has started"
+        )
+    return lines
 
 
 def _describe_users_and_roles(users: Users) -> list[str]:
@@ -115,12 +127,15 @@ def _describe_permission(permission: Permission) -> str:
     return f"{access} from {quote_name(key)}" + ("" if range_end == UNBOUNDED_END else f" to {quote_name(range_end)}")
 
 
-def read_snapshot(file: Path, bump_revision: bool = False) -> SurvivingState:
+def read_snapshot(file: Path, bump_revision: bool = False, configured_quota_bytes: int = 0) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
-    With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_native_or_etcd_snapshot`.
+    With `bump_revision`, etcd's revisions are not continued. `configured_quota_bytes` is the node's setting, which
+    becomes the quota for a file that etcd wrote. Raises the errors of `load_native_or_etcd_snapshot`.
     """
-    snapshot = load_native_or_etcd_snapshot(file)
+    snapshot = load_native_or_etcd_snapshot(file, import_quota_bytes=configured_quota_bytes)
+    if snapshot.is_from_etcd and configured_quota_bytes:
+        snapshot.machine.stored_quota_bytes = configured_quota_bytes
     return _state_from_snapshot(snapshot)._replace(
         omissions=snapshot.unsupported,
         warnings=snapshot.warnings,

@@ -28,6 +28,7 @@ from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import Configuration, unpack_configuration
+from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 
 class LoadedSnapshot(NamedTuple):
@@ -70,8 +71,12 @@ class LoadedSnapshot(NamedTuple):
         return fields
 
 
-def load_native_or_etcd_snapshot(path: Path, on_progress: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
+def load_native_or_etcd_snapshot(
+    path: Path, on_progress: Callable[[int], None] = lambda _: None, import_quota_bytes: int = MAX_QUOTA_BYTES
+) -> LoadedSnapshot:
     """Read and verify a snapshot of danube-raft or etcd, or `member/snap/db`. `on_progress` receives a percentage.
+
+    `import_quota_bytes` is as in `read_etcd_file`. The default admits every file that any cluster could import.
 
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
     path.
@@ -80,7 +85,7 @@ def load_native_or_etcd_snapshot(path: Path, on_progress: Callable[[int], None] 
         file_head = file.read(FILE_HEAD_BYTES)
         if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
             machine, cluster_id, size, sha256, unsupported_reasons, warnings, unsupported_keys = read_etcd_file(
-                file.fileno(), on_progress
+                file.fileno(), on_progress, import_quota_bytes
             )
             meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
             return LoadedSnapshot(meta, machine, True, unsupported_reasons, warnings, unsupported_keys)
@@ -120,7 +125,7 @@ def read_configuration(machine: Machine) -> Configuration:
 def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
     """Summarise a snapshot as a map of names to values.
 
-    Sizes are in bytes. `state_bytes` is the size that counts against the limit of a store.
+    Sizes are in bytes. `state_bytes` is the size that counts against `quota_bytes`.
     """
     key_history = machine.history
     return {
@@ -136,6 +141,7 @@ def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
         "members": [member.raft_addr for member in read_configuration(machine).members],
         "cluster_ms": machine.cluster_ms,
         "state_bytes": machine.state_bytes,
+        "quota_bytes": machine.quota_bytes,
         "size_bytes": meta.size,
         "sha256": meta.sha256.hex(),
     }

@@ -1,4 +1,4 @@
-"""The operations on nodes and the cluster: status, members, alarms, digests, snapshots and feature levels."""
+"""The operations on nodes and the cluster: status, members, alarms, the quota, digests, snapshots and levels."""
 
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
@@ -7,6 +7,7 @@ from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     ADMIN,
+    READ,
     AdminWrite,
     BoolArg,
     EmptyResult,
@@ -110,6 +111,17 @@ class AlarmOp(AdminWrite[AlarmResult], name="alarm", feature_level=3, needs_spac
 # ---------------------------------------------------------------- quota
 
 QuotaArg = Annotated[int, arguments.check_quota]
+
+
+class QuotaResult(NamedTuple):
+    """The quota and the size of the store, in bytes."""
+
+    quota_bytes: int
+    state_bytes: int
+
+
+class QuotaOp(Operation[QuotaResult], name="quota", kind=READ, requires=permissions.ADMIN_ONLY):
+    """Read the store's quota. Result: quota and size of the store, in bytes."""
 
 
 class QuotaSetResult(NamedTuple):

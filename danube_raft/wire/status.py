@@ -294,6 +294,17 @@ class NodeStatus(CoreStatus, total=False):
     """The node's Python version, with a note if the interpreter was built without optimisation."""
 
 
+class QuotaStatus(TypedDict):
+    """The quota of the store, and how much of it is in use."""
+
+    quota_bytes: int
+    """The size at which the store rejects writes that need space, in bytes."""
+    state_bytes: int
+    """Size of the store as counted against its quota, in bytes."""
+    previous_quota_bytes: NotRequired[int]
+    """The quota before the change, in bytes. Only in the result of `set_quota`."""
+
+
 # ---------------------------------------------------------------- diagnostics
 
 

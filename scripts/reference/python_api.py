@@ -24,7 +24,14 @@ from danube_raft.client.transaction import RangeResult, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.wire import entry, status
 from danube_raft.wire.entry import MemberChangeRecord
-from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.status import (
+    MemberChangeProgress,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    NodeUsage,
+    QuotaStatus,
+)
 from scripts.reference.markdown import escape, render_code, render_table
 
 SECTIONS = {
@@ -38,6 +45,7 @@ SECTIONS = {
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
     "Status reports": (
         "NodeStatus", "MemberStatus", "MemberChangeProgress", "MemberChangeRecord", "NodeDiagnostics", "NodeUsage",
+        "QuotaStatus",
     ),
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
     "Embedded node": ("Node",),
@@ -51,6 +59,7 @@ UNEXPORTED_TYPES = (
     NodeDigest,
     NodeStatus,
     NodeUsage,
+    QuotaStatus,
     RangeResult,
     SnapshotInfo,
     Txn,

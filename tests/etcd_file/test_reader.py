@@ -14,7 +14,6 @@ from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
 from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_VALUE_BYTES
-from danube_raft.kv import limits
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
@@ -173,17 +172,15 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
 
 
-def test_file_over_quota_is_compacted_or_rejected_if_live_keys_do_not_fit(tmp_path, monkeypatch):
+def test_file_over_quota_is_compacted_or_rejected_if_live_keys_do_not_fit(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
-    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 100_000)
-    machine = load_native_or_etcd_snapshot(file.save()).machine
+    machine = load_native_or_etcd_snapshot(file.save(), import_quota_bytes=100_000).machine
     assert 11 < machine.history.compaction_revision < machine.revision == 51
     assert (machine.state_bytes < 100_000, len(machine.history.records)) == (True, 123)
-    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", 50_000)
     with pytest.raises(NoSpace, match="the quota is 50000"):
-        load_native_or_etcd_snapshot(file.path)
+        load_native_or_etcd_snapshot(file.path, import_quota_bytes=50_000)
 
 
 def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):

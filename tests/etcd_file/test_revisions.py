@@ -25,7 +25,7 @@ def imported_store(items, compaction_revision=4, level=4):
     """A store that has loaded the snapshot of an import. Release 0.3.0 wrote that snapshot at level 3."""
     store = Driver(level)
     items = [put(b"/a", 2, 2, 1), *items, put(b"/z", 6, 6, 1)]
-    store.machine.history = revisions.RevisionReader(0, {}).read(items, compaction_revision)
+    store.machine.history = revisions.RevisionReader(0, {}, 1 << 30).read(items, compaction_revision)
     store.machine, store.twin = restore(encode(store.machine)), restore(encode(store.machine))
     store.watches.attach(store.machine.history)
     return store

@@ -241,3 +241,15 @@ def test_full_store_can_disable_but_not_enable_user_record_copies():
     with pytest.raises(errors.NoSpace):
         store.execute("user_copies", True)
     assert not store.machine.has_user_copies
+
+
+# ---------------------------------------------------------------- counter marks
+
+
+@pytest.mark.parametrize(("level", "value"), [(3, b""), (4, b"{}")])
+def test_txn_compares_counter_mark_as_json_only_from_level_4(level, value):
+    store, mark_key = Driver(level), "/danube-raft/counters/ids"
+    _, (_, (new_mark,)) = store.execute("txn", (), (("allocate_id", "ids"), ("get", mark_key)))
+    assert new_mark[VALUE] == value
+    for end in (None, mark_key + "0"):
+        assert store.execute("txn", (("value", "=", mark_key, end, value),), ())[0] is True

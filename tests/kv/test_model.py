@@ -152,11 +152,6 @@ def is_reserved(key):
     return key_bytes(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
 
 
-def as_stored(field_value):
-    """Conditions and sorting see the stored value of a counter's mark, which is empty. Reads return `{}` for it."""
-    return b"" if field_value == b"{}" else field_value
-
-
 class Model:
     """The expected content of the store.
 
@@ -314,7 +309,7 @@ class Model:
         selected_keys = [
             name for name in self.before if (name == key if end is None else is_in(name, key, end or None))
         ]
-        values = [as_stored(self.before[name][field_index]) for name in selected_keys]
+        values = [self.before[name][field_index] for name in selected_keys]
         return all(
             RELATIONS[relation](each, expected)
             for each in values or [None if field == "value" else 0]
@@ -345,7 +340,7 @@ class Model:
         ]
         field_index = field_indexes[order]
         records.sort(
-            key=lambda record: key_bytes(record[0]) if field_index == 0 else as_stored(record[field_index]),
+            key=lambda record: key_bytes(record[0]) if field_index == 0 else record[field_index],
             reverse=descending,
         )
         first = tuple([self.record(record[0], keys_only) for record in records[:limit]])

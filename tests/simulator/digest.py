@@ -17,6 +17,7 @@ def state_digest(machine):
             machine.cluster_ms,
             machine.configuration,
             machine.feature_level,
+            machine.stored_quota_bytes,
         ),
         sorted(machine.origins.items()),
         (history.revision, history.compaction_revision, history.event_bytes, history.state_bytes),

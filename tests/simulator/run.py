@@ -152,6 +152,7 @@ def _build_report(simulation):
     coverage_counts += simulation.feature_level_workload.counts
     coverage_counts += simulation.async_store_workload.counts
     coverage_counts += simulation.login_workload.counts
+    coverage_counts += simulation.quota_workload.counts
     coverage_counts["granted_leases_expired"] = simulation.expired_leases
     for watcher in simulation.watchers.values():
         coverage_counts += watcher.counts
@@ -236,7 +237,7 @@ REQUIRED_COVERAGE_COUNTERS = (
     "queued_for_locks", "lock_requests_abandoned", "granted_leases_expired", "logins", "guarded_writes",
     "leases_denied", "guarded_reads", "guarded_events", "watches_denied", "strict_compactions", "mirrors_suspended",
     "mirrors_complete", "mirror_waits", "store_locks_acquired", "store_locks_lost", "store_writes_fenced_off",
-    "lock_holders_paused", "large_deletes", "change_members",
+    "lock_holders_paused", "large_deletes", "change_members", "quota_changes", "writes_over_quota",
     *(MEMBER_EFFECT_PREFIX + kind for kind in sorted({*CHANGE_KINDS, *COMPLETED_MEMBER_CHANGES})),
 )  # fmt: skip
 """The effects that must occur at least once across many simulations."""

@@ -49,6 +49,7 @@ UPGRADE_CHANCE = 1 / 4
 UPGRADE_DIGEST_INTERVALS_MS = (200, 1_000, 4_000)
 """Short digest intervals, because the feature level rises only after a digest."""
 LOGIN_WORKLOAD_CHANCE = 1 / 3
+QUOTA_WORKLOAD_CHANCE = 1 / 3
 FIRST_CONCURRENT_TASK_NUMBER = 10_000
 """The number of the first task of the concurrent workload."""
 CONCURRENT_TASKS_CHANCE = 1 / 10
@@ -95,6 +96,8 @@ class Settings(NamedTuple):
     """The highest feature level that the older version supports."""
     logins: bool = False
     """Whether clients of the etcd port log in, and lose their passwords and permissions."""
+    quota_changes: bool = False
+    """Whether an admin changes the quota. Never with `logins`, whose check predicts the result of every write."""
 
     @property
     def client_numbers(self):
@@ -170,6 +173,8 @@ def choose_settings(options):
         config = replace(settings.config, delete_max_keys=DELETE_MAX_KEYS)
         settings = settings._replace(async_stores=ASYNC_STORE_COUNT, config=config)
     settings = _with_logins(options.seed, _with_rolling_upgrade(options.seed, settings))
+    if not settings.logins and random.Random(f"{options.seed}/quota").random() < QUOTA_WORKLOAD_CHANCE:
+        settings = settings._replace(quota_changes=True)
     if random.Random(f"{options.seed}/keys").random() >= AUTH_ENABLED_CHANCE:
         return settings
     max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * PER_CLIENT_QUOTA_DIVISOR)

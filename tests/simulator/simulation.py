@@ -23,6 +23,7 @@ The seed enables these variations:
   upgraded one at a time. Some applications use level 2 features from the start (`feature_level_workload.py`).
 - Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles
   (`login_workload.py`).
+- Quota changes (some runs). An admin lowers the quota until the store is full, and raises it (`quota_workload.py`).
 - Membership changes (a third). Nodes join, move to other hosts, and are removed, promoted and demoted. Disks are lost,
   lose votes or acknowledged entries, or return after their node was replaced (`member_changes.py`). At the end, the
   running nodes must be exactly the members.
@@ -40,6 +41,7 @@ import pytest
 
 from danube_raft.client.core import link
 from danube_raft.kv import limits
+from danube_raft.wire import arguments
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 from tests.simulator.application import Applications
@@ -61,6 +63,7 @@ from tests.simulator.checks.logins import check_logins
 from tests.simulator.checks.mirrors import check_mirrors
 from tests.simulator.checks.online import OnlineChecks
 from tests.simulator.checks.prefixes import check_prefixes
+from tests.simulator.checks.quota import check_quota
 from tests.simulator.checks.registers import check_registers
 from tests.simulator.checks.removals import check_removals
 from tests.simulator.checks.replay import check_reads, check_replicas, replay
@@ -85,6 +88,7 @@ from tests.simulator.network import Network
 from tests.simulator.node import Node
 from tests.simulator.observed_handlers import ObservedSessions
 from tests.simulator.operator import REQUEST_TIMEOUT_MS, Operator
+from tests.simulator.quota_workload import AMPLE_QUOTA_BYTES, QUOTA_ADMIN_ENVELOPE, QuotaWorkload
 from tests.simulator.revocation_workload import NODE_KEYS, RevocationWorkload, public_key_for
 from tests.simulator.rolling_upgrade import RollingUpgrade
 from tests.simulator.schedule import MS, SECOND, Schedule
@@ -178,12 +182,8 @@ class Simulation:
         members = tuple(make_member(node_id, node_id) for node_id in node_ids)
         self._founding_record = FoundingRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
         spare_host_count = SPARE_HOST_COUNT if settings.member_changes else 0
-        self._config = config
-        if settings.member_changes:
-            seed_nodes = tuple(
-                make_member(host, host).raft_addr for host in range(1, len(node_ids) + spare_host_count + 1)
-            )
-            self._config = replace(config, seed_nodes=seed_nodes)
+        seed_nodes = tuple(make_member(host, host).raft_addr for host in range(1, len(node_ids) + spare_host_count + 1))
+        self._config = replace(config, seed_nodes=seed_nodes) if settings.member_changes else config
         self.fleet = Fleet(len(node_ids), spare_host_count, self._new_node)
         self.nodes = self.fleet.nodes
         member_change_rng = self._make_rng("kinds of changes")
@@ -265,6 +265,9 @@ class Simulation:
         self.login_workload = LoginWorkload(
             self.schedule, self._make_rng("logins"), self.fleet, self.checks, settings.access_keys
         )
+        self.quota_workload = QuotaWorkload(
+            self.schedule, self._make_rng("quota changes"), self.fleet, self.checks.report_fact
+        )
 
     def _make_rng(self, stream_name):
         """Return an independent random stream, so that a change to one component does not affect the others.
@@ -279,7 +282,7 @@ class Simulation:
             self.network.add_node(node_id)
         return Node(
             member,
-            self._config,
+            replace(self._config, quota_bytes=AMPLE_QUOTA_BYTES + node_id if self.settings.quota_changes else 0),
             self._founding_record,
             self._env,
             self._make_rng(f"node {node_id}"),
@@ -316,6 +319,7 @@ class Simulation:
         """Run both phases and all checks. Raises Violation, or any exception of the product."""
         with pytest.MonkeyPatch.context() as monkeypatch:
             monkeypatch.setattr(link, "time", VirtualTimeModule(self.schedule))
+            monkeypatch.setattr(arguments, "MIN_QUOTA_BYTES", 1)
             try:
                 self._run()
             finally:
@@ -346,6 +350,8 @@ class Simulation:
         self.async_store_workload.start()
         if self.settings.logins:
             self.login_workload.start()
+        if self.settings.quota_changes:
+            self.quota_workload.start()
         for watcher in self.watchers.values():
             self.schedule.after(self._client_rng.randrange(3 * SECOND), watcher.start)
         self.nemesis.start(round(self.options.seconds * SECOND), min(boot_delays_us) + FIRST_FAULT_MIN_DELAY_MS * MS)
@@ -369,6 +375,7 @@ class Simulation:
         self.member_changes.stop()
         self.revocation_workload.stop()
         self.login_workload.heal()
+        self.quota_workload.heal()
         self.connections.heal()
         for watcher in self.watchers.values():
             watcher.heal()
@@ -396,6 +403,8 @@ class Simulation:
             "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
         )
         self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_alarm_disarmed)
+        self._wait_for("the quota to be raised", CATCH_UP_TIMEOUT_MS, self.quota_workload.is_quota_ample)
+        self.quota_workload.stop()
         self._require_writes_to_succeed()
         self._wait_for(
             f"{SUCCESSFUL_OPERATIONS_MIN} operations to succeed", OPERATIONS_TIMEOUT_MS, self._have_enough_ops_succeeded
@@ -531,6 +540,8 @@ class Simulation:
         check_removals(operations, event_archive)
         check_revocations(committed_entries, event_archive.events)
         self.login_workload.counts += check_logins(self.login_workload.exchanges, committed_entries, event_archive)
+        if self.settings.quota_changes:
+            self.quota_workload.counts += check_quota(committed_entries)
         check_level_1_compatibility(committed_entries)
         check_level_2_compatibility(committed_entries)
         check_level_3_compatibility(committed_entries)
@@ -612,6 +623,8 @@ class Simulation:
     def _send_to_client(self, node_id, envelope, body, sent_at):
         client_name = envelope[0].decode()
         self.trace.add(self.schedule.now, "response", node_id, client_name, crc32(body), payload=body)
+        if envelope == QUOTA_ADMIN_ENVELOPE:
+            return None
         if envelope in self.login_workload:
             return self.login_workload.receive_response(envelope, body)
         client = self._clients.get(envelope)

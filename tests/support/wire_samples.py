@@ -71,6 +71,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "user_set": (("u", ("/a",), ()), ("u", ("/a",), (), False)),
     "user_remove": (("u",), ("u",)),
     "user_key_add": (("u", "h", "k" * 40), ("u", "h", "k" * 40)),
+    "quota": ((), ()),
     "quota_set": ((1 << 30,), (1 << 30,)),
     "quota_init": ((1 << 29,), (1 << 29,)),
     "user_copies": ((False,), (False,)),

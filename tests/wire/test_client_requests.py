@@ -162,6 +162,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "user_list",
         "role_list",
         "user_login",
+        "quota",
     }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
     assert client.operation_kind("nonsense") is client.operation_kind(5) is client.operation_kind(("put",)) is None

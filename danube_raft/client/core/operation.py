@@ -36,6 +36,8 @@ from danube_raft.wire.cluster_operations import (
     DigestReportsResult,
     DigestRow,
     MemberHistoryOp,
+    QuotaOp,
+    QuotaSetOp,
     SnapshotChunkOp,
     SnapshotRow,
     SnapshotTakeOp,
@@ -76,7 +78,7 @@ from danube_raft.wire.lease_operations import (
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_LEASE_ID
 from danube_raft.wire.passwords import hash_password
-from danube_raft.wire.status import MemberChangeProgress, NodeStatus
+from danube_raft.wire.status import MemberChangeProgress, NodeStatus, QuotaStatus
 from danube_raft.wire.transactions import TxnOp
 from danube_raft.wire.user_operations import (
     PermissionRow,
@@ -480,6 +482,24 @@ def permission_range(key: str | bytes, end: str | bytes | None, prefix: bool) ->
     if not end:
         raise InvalidArgument("end must not be empty; use a zero byte for no upper bound")
     return start or b"\0", _to_bytes("end", end)
+
+
+def quota() -> Request[QuotaStatus]:
+    """Read the quota and the size of the store."""
+    return build_request(
+        QuotaOp(),
+        lambda result: QuotaStatus(quota_bytes=result.quota_bytes, state_bytes=result.state_bytes),
+    )
+
+
+def set_quota(quota_bytes: int) -> Request[QuotaStatus]:
+    """Change the quota."""
+    return build_request(
+        QuotaSetOp(quota_bytes=quota_bytes),
+        lambda result: QuotaStatus(
+            quota_bytes=quota_bytes, state_bytes=result.state_bytes, previous_quota_bytes=result.previous_quota_bytes
+        ),
+    )
 
 
 def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:

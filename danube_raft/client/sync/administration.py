@@ -36,7 +36,14 @@ from danube_raft.wire.client import LINEARIZABLE, STALE
 from danube_raft.wire.cluster_operations import ChangeMembersOp, DiagnosticsOp, DigestOp, MembersOp, StatusOp, UsageOp
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import RangeOp
-from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.status import (
+    MemberChangeProgress,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    NodeUsage,
+    QuotaStatus,
+)
 from danube_raft.wire.user_operations import (
     AuthDisableOp,
     AuthEnableOp,
@@ -439,6 +446,29 @@ class Administration(StoreBase):
         """
         key, range_end = operation.permission_range(key, end, prefix)
         self._send(build_request_without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
+
+    # ---------------------------------------------------------------- quota
+
+    def quota(self, *, consistency: Consistency = None) -> QuotaStatus:
+        """Return the store's quota and its current size. `consistency` defaults to the client's level."""
+        return self._send(operation.quota(), consistency)
+
+    def set_quota(self, quota_bytes: int) -> QuotaStatus:
+        """Change the quota on all nodes. Needs feature level 4.
+
+        A quota below the current size discards nothing. Writes that need space then fail with `NoSpace`, while reads
+        and deletes continue.
+
+        Args:
+            quota_bytes: The new quota, from 1 MiB to 8 GiB.
+
+        Returns:
+            The new and the previous quota, and the size of the store at the change.
+
+        Raises:
+            InvalidArgument: The quota is out of range.
+        """
+        return self._send(operation.set_quota(quota_bytes))
 
     # ---------------------------------------------------------------- copies of user records
 

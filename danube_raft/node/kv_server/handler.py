@@ -49,7 +49,7 @@ from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
-from danube_raft.node.kv_server.quota_initializer import QuotaInitializer
+from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -128,8 +128,10 @@ class KvServer(Handler):
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, read_queue)
+        quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
-        self.reads = ReadService(replica, read_queue, UserQueries(replica, self.access).handlers)
+        query_handlers = {**UserQueries(replica, self.access).handlers, "quota": quota_service.read_quota}
+        self.reads = ReadService(replica, read_queue, query_handlers)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
@@ -140,7 +142,7 @@ class KvServer(Handler):
                 replica, self.admission, self.writes, files.store, start_job, self._level_raiser, level_confirmation
             ),
             self._level_raiser,
-            QuotaInitializer(replica, self.admission, self.writes),
+            quota_service,
             level_confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,

@@ -19,7 +19,7 @@ from danube_raft.config import NEVER
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.reserved import count_reserved_prefix_keys, is_feature_level_pinned
-from danube_raft.node.kv_server.quota_initializer import should_init_quota
+from danube_raft.node.kv_server.quota import should_init_quota
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES

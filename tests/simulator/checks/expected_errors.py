@@ -15,6 +15,7 @@ from tests.simulator.checks.facts import (
     AlarmActivated,
     LowSpaceDetected,
     OperationCompleted,
+    QuotaLowered,
     StartedReadOnly,
     Violation,
 )
@@ -49,7 +50,7 @@ LEASE_OPERATIONS = ("put", "lock", "lease_revoke", "txn")
 
 
 class ExpectedErrors:
-    fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, StartedReadOnly)
+    fact_types = (AlarmActivated, OperationCompleted, LowSpaceDetected, QuotaLowered, StartedReadOnly)
 
     def __init__(self, _view):
         self._ops_that_may_fail_with_no_space = set()
@@ -58,7 +59,7 @@ class ExpectedErrors:
         if isinstance(fact, AlarmActivated):
             self._ops_that_may_fail_with_no_space.update((*SPACE_CONSUMING_OPERATIONS, "user_set"))
             return
-        if isinstance(fact, LowSpaceDetected):
+        if isinstance(fact, LowSpaceDetected | QuotaLowered):
             self._ops_that_may_fail_with_no_space.update(SPACE_CONSUMING_OPERATIONS)
             return
         if isinstance(fact, StartedReadOnly):

@@ -161,6 +161,10 @@ class AlarmActivated(NamedTuple):
     """The operator activates the alarm `nospace`."""
 
 
+class QuotaLowered(NamedTuple):
+    """The admin requests a quota that the store may reach."""
+
+
 class LowSpaceDetected(NamedTuple):
     """The node detected that its disk is nearly full."""
 

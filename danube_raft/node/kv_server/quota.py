@@ -1,4 +1,4 @@
-"""Stores this node's setting `quota_bytes` as the cluster's quota, or warns that the setting has no effect.
+"""Serves reads of the store's quota, and stores this node's setting `quota_bytes` or warns that it has no effect.
 
 The quota is replicated state, because every replica must reject the same writes. The setting is only its initial value:
 
@@ -7,7 +7,7 @@ The quota is replicated state, because every replica must reject the same writes
 - A stored quota changes only by `quota_set`, so a restart with an old configuration never undoes an admin's change.
 - A node whose setting differs from the quota warns once per start, and again after each change of the quota.
 
-A node without the setting does nothing here.
+The quota never triggers a compaction, so lowering it discards neither keys nor history.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ import logging
 
 from danube_raft.kv.machine import Machine
 from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.cluster_operations import QuotaInitOp
+from danube_raft.wire.cluster_operations import QuotaInitOp, QuotaResult
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
@@ -38,7 +39,7 @@ def should_init_quota(machine: Machine, configured_quota_bytes: int) -> bool:
     )
 
 
-class QuotaInitializer(Service):
+class QuotaService(Service):
     """Proposes the setting `quota_bytes`, and compares it with the cluster's quota."""
 
     def __init__(self, replica: Replica, admission: Admission, write_service: WriteService) -> None:
@@ -49,6 +50,11 @@ class QuotaInitializer(Service):
         self._next_proposal_at = 0
         self._last_compared_quota_bytes: int | None = None
         """The stored quota at the last comparison with the setting."""
+
+    def read_quota(self, _request: ClientRequest) -> tuple[QuotaResult, int]:
+        """Return the result of `quota`, and its cost in work units."""
+        machine = self._replica.machine
+        return QuotaResult(machine.quota_bytes, machine.state_bytes), 1
 
     def start(self, now: int) -> None:  # noqa: ARG002
         if self._configured_quota_bytes:

@@ -1,0 +1,87 @@
+"""`danube-raft quota`: show and change the size at which the store rejects writes that need space."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
+from ..options import Settings, command_group, with_settings
+from ..output import format_bytes, show_result, warn
+
+app = command_group(
+    "quota",
+    """Show or change the store's quota.
+
+    The quota limits the total size of the keys, their history and the leases. It is the same on all nodes. These
+    commands require an admin's access key.
+
+    \b
+      danube-raft quota show
+      danube-raft quota set 4GiB
+    """,
+)
+
+
+@app.command()
+@with_settings()
+def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE) -> None:
+    """Show the quota and the size of the store."""
+    from ..diagnostics.space import describe_usage
+
+    with settings.store() as store, explain_consistency(consistency, "result"):
+        quota = store.quota(consistency=consistency.value)
+    show_result(settings.format(), dict(quota), describe_usage(quota))
+
+
+@app.command("set")
+@with_settings()
+def set_quota(
+    settings: Settings,
+    size: Annotated[
+        str, typer.Argument(metavar="SIZE", help="New quota, from 1MiB to 8GiB. A bare number means bytes.")
+    ],
+) -> None:
+    """Change the quota on all nodes.
+
+    A quota below the size of the store discards nothing. Writes that need space then fail, while reads and deletes
+    continue. After raising the quota, run `danube-raft doctor` to check that it fits the memory of every node.
+    """
+    from danube_raft.errors import DanubeRaftError
+
+    from ..diagnostics.space import FULL_STORE_REMEDY, check_history_fits_quota
+
+    quota_bytes = _parse_quota(size)
+    with settings.store() as store:
+        quota = store.set_quota(quota_bytes)
+        previous_quota = format_bytes(quota["previous_quota_bytes"])
+        show_result(
+            settings.format(), dict(quota), f"changed the quota from {previous_quota} to {format_bytes(quota_bytes)}"
+        )
+        if quota["state_bytes"] >= quota_bytes:
+            warn(
+                f"the store uses {format_bytes(quota['state_bytes'])}, so it rejects writes that need space; "
+                f"{FULL_STORE_REMEDY}"
+            )
+        # The quota has been changed, so a failure to give advice must not fail the command.
+        with suppress(DanubeRaftError):
+            for finding in check_history_fits_quota([store.status()], quota_bytes):
+                warn(f"{finding.text}; {finding.advice}")
+
+
+def _parse_quota(text: str) -> int:
+    """Parse a size as the setting `quota_bytes` does. Raises typer.BadParameter."""
+    from danube_raft.config.values import parse_setting
+    from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
+
+    try:
+        quota_bytes: int = parse_setting("quota_bytes", "int", text)
+    except ValueError as error:
+        raise typer.BadParameter(f"SIZE {text!r}: {error}") from None
+    if not MIN_QUOTA_BYTES <= quota_bytes <= MAX_QUOTA_BYTES:
+        raise typer.BadParameter(
+            f"SIZE {text!r} is {quota_bytes} bytes: expected {MIN_QUOTA_BYTES >> 20}MiB to {MAX_QUOTA_BYTES >> 30}GiB"
+        )
+    return quota_bytes

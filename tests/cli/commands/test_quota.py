@@ -1,0 +1,69 @@
+"""`quota`, and the commands that show the quota or carry it into a new cluster."""
+
+import pytest
+from etcd_files import EditableFile, extract_real_file
+from real_node import embedded_node
+
+from danube_raft import MetadataStore
+from danube_raft.errors import NoSpace
+from danube_raft.kv import limits
+from danube_raft.offline.recover import read_snapshot
+from danube_raft_cli.diagnostics.space import check_storage_quota
+from danube_raft_cli.diagnostics.survey import Surveyor
+from danube_raft_cli.diagnostics.top import collect_load, format_load
+
+MIB = 1 << 20
+VALUE = "x" * 500_000
+
+
+def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
+    backup = str(tmp_path / "backup.snap")
+    with embedded_node(tmp_path / "old", quota_bytes=256 * MIB) as node, MetadataStore(node.endpoint) as store:
+        endpoint = "--endpoints", node.endpoint
+        assert run("quota", "show", "-o", "json", *endpoint).json["quota_bytes"] == 256 * MIB
+        for number in range(4):
+            store.put(f"/k{number}", VALUE)
+        result = run("quota", "set", "1MiB", *endpoint)
+        assert (result.code, result.out) == (0, "changed the quota from 256 MiB to 1.0 MiB\n")
+        assert "the store uses 1.9 MiB, so it rejects writes" in result.err
+        assert "the history alone can fill the quota" in result.err
+        with pytest.raises(NoSpace, match="danube-raft quota set"):
+            store.put("/more", 1)
+        survey = Surveyor(store, node.endpoint).collect()
+        assert f"has quota_bytes = {256 * MIB}, but the cluster's quota is {MIB}" in check_storage_quota(survey)[0].text
+        assert "the store uses 1.9 MiB of 1.0 MiB" in format_load(collect_load(store, survey), 1)
+        assert run("snapshot", "save", backup, *endpoint).code == 0
+        store.delete_prefix("/k")
+        assert run("compact", *endpoint).code == 0
+        store.put("/more", 1)
+    assert run("snapshot", "status", backup, "-o", "json").json["quota_bytes"] == MIB
+    result = run("node", "recover", "--from", backup, "--data-dir", str(tmp_path / "new"))
+    assert result.code == 0
+    assert f"quota: {MIB} bytes" in result.out + result.err
+    with embedded_node(tmp_path / "new") as node, MetadataStore(node.endpoint) as store:
+        assert [record.value for record in store.get_prefix("/k")] == [VALUE] * 4
+        assert store.set_quota(8 << 30)["previous_quota_bytes"] == MIB
+        store.put("/more", 1)
+        assert store.quota()["quota_bytes"] == 8 << 30
+
+
+@pytest.mark.parametrize(
+    ("size", "cause"),
+    [("4", "is 4 bytes"), ("9GiB", "expected 1MiB to 8GiB"), ("4G", "ambiguous unit"), ("much", "expected a size")],
+)
+def test_invalid_size_is_a_usage_error(run, size, cause):
+    result = run("quota", "set", size)
+    assert result.code == 2
+    assert cause in result.err
+
+
+def test_etcd_data_over_the_default_quota_needs_the_setting(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", MIB)
+    file = EditableFile(extract_real_file(tmp_path))
+    for number in range(3):
+        file.put(b"/large/%d" % number, VALUE.encode())
+    path = file.save()
+    with pytest.raises(NoSpace, match="specify a larger `quota_bytes`"):
+        read_snapshot(path)
+    machine = read_snapshot(path, configured_quota_bytes=2 * MIB).machine
+    assert (machine.quota_bytes, machine.is_full, machine.history.count("/large/", "/large0")) == (2 * MIB, False, 3)

@@ -1,0 +1,105 @@
+"""The setting `quota_bytes`: when a node stores it as the cluster's quota, and when it warns instead."""
+
+import logging
+
+import pytest
+from payloads import payload
+from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
+
+from danube_raft.config import load
+from danube_raft.errors import ConfigInvalid, ProtocolVersion
+from danube_raft.node.kv_server.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
+from danube_raft.wire import local
+from danube_raft.wire.commands import NAME, unpack_batch
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+
+MIB = 1 << 20
+
+
+class Member(SteppedKv):
+    """Node 1 of a cluster at feature level 3."""
+
+    def __init__(self, directory, quota_bytes):
+        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, quota_bytes=quota_bytes)
+        self.serve()
+        self.commit(members(1, 1, 2))
+        self.write("raise_feature_level", 3)
+
+    def write(self, op, *arguments, node_id=2, stamp_ms=0):
+        index = self.machine.applied_index + 1
+        self.commit(batch(index, payload(op, *arguments), (node_id, 0, index))._replace(stamp_ms=stamp_ms))
+
+    def commit_proposals(self):
+        """Commit all that this node proposes within one check interval, and return the operations."""
+        self.advance(CHECK_INTERVAL_MS)
+        operations = []
+        while proposals := self.pop_sent(local.Propose):
+            for proposal in proposals:
+                operations += [command[NAME] for command in unpack_batch(proposal.payload)]
+                self.commit(batch(self.machine.applied_index + 1, proposal.payload, (1, 1, proposal.seq)))
+        return operations
+
+
+def quota_warnings(caplog):
+    return [
+        record.message for record in caplog.records if record.levelno == logging.WARNING and "quota" in record.message
+    ]
+
+
+def test_setting_warns_below_level_4_and_is_stored_after_the_rise(tmp_path, caplog):
+    node = Member(tmp_path, 5 * MIB)
+    node.write("put", "/a", b"", stamp_ms=FEATURE_LEVEL_WAIT_MS)
+    assert "quota_init" not in node.commit_proposals()
+    (warning,) = quota_warnings(caplog)
+    assert "takes effect at feature level 4" in warning
+    node.send_and_run("quota_set", 1, MIB)
+    assert node.replies(1)[0][0] == ProtocolVersion.code
+    node.write("raise_feature_level", 4)
+    assert "quota_init" in node.commit_proposals()
+    assert "quota_init" not in node.commit_proposals()
+    assert (node.machine.quota_bytes, quota_warnings(caplog)) == (5 * MIB, [warning])
+
+
+def test_node_is_not_ready_until_its_setting_is_stored(tmp_path):
+    node = Member(tmp_path, 5 * MIB)
+    node.write("raise_feature_level", 4)
+    node.write("confirm_feature_level", node_id=1)
+    assert not node.kv.ready
+    node.commit_proposals()
+    assert node.kv.ready
+
+
+def test_lost_proposal_of_the_setting_is_retried(tmp_path):
+    node = Member(tmp_path, 5 * MIB)
+    node.write("raise_feature_level", 4)
+    for _ in range(MAX_REQUEST_DURATION_MS // CHECK_INTERVAL_MS + 2):
+        node.advance(CHECK_INTERVAL_MS)
+    node.pop_sent(local.Propose)
+    assert "quota_init" in node.commit_proposals()
+
+
+def test_differing_setting_warns_once_for_each_stored_quota(tmp_path, caplog):
+    node = Member(tmp_path, 5 * MIB)
+    node.write("raise_feature_level", 4)
+    node.write("quota_init", 7 * MIB)
+    for quota_bytes, warning_count in ((7 * MIB, 1), (7 * MIB, 1), (5 * MIB, 1), (9 * MIB, 2)):
+        node.commit_proposals()
+        node.write("quota_set", quota_bytes)
+        node.commit_proposals()
+        assert (node.machine.quota_bytes, len(quota_warnings(caplog))) == (quota_bytes, warning_count)
+    assert f"quota_bytes ({5 * MIB}) has no effect" in quota_warnings(caplog)[0]
+
+
+def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
+    node = Member(tmp_path, 0)
+    node.write("raise_feature_level", 4)
+    assert "quota_init" not in node.commit_proposals()
+    node.write("quota_set", MIB)
+    node.commit_proposals()
+    assert not quota_warnings(caplog)
+
+
+@pytest.mark.parametrize("value", ["1", "1023KiB", "8193MiB", "-1"])
+def test_setting_outside_the_range_is_rejected(value):
+    with pytest.raises(ConfigInvalid, match="quota_bytes"):
+        load(None, {"quota_bytes": value})
