@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, parse_key_argument, with_settings
 from ..output import print_line
 from ..progress import ProgressBar
@@ -30,6 +31,7 @@ def export(
     ] = "",
     revision: RevisionOption = None,
     backup: BackupOption = None,
+    consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
 ) -> None:
     """Export keys in etcdctl's JSON format.
 
@@ -46,9 +48,9 @@ def export(
     if backup is not None:
         _print_dump(Backup(backup, revision).records(prefix), lambda: 0)
         return
-    with settings.store() as store, explain_revision_errors(revision):
-        pages = store.pages(prefix, revision=revision, consistency="linearizable")
-        _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix))
+    with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
+        pages = store.pages(prefix, revision=revision, consistency=consistency)
+        _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix, consistency=consistency))
 
 
 def _print_dump(records: Iterator[Record], fetch_total_key_count: Callable[[], int]) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
+from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import KeyOrPrefix, KeysOnlyOption, PrefixOption, Settings, count_option, with_settings
 from ..output import Format, column_headers, format_key, format_table, key_to_json, print_line, show_json
 from .key_history import retained_changes
@@ -43,6 +44,7 @@ def history(
     ] = None,
     limit: Annotated[int | None, count_option("Print only the newest N lines.")] = None,
     keys_only: KeysOnlyOption = False,
+    consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
 ) -> None:
     """List the retained changes of a key or a prefix.
 
@@ -55,8 +57,8 @@ def history(
     """
     output_format = settings.format()
     compaction_revisions: list[int] = []
-    with settings.store() as store:
-        if from_revision and from_revision > (current_revision := store.revision(consistency="linearizable")) + 1:
+    with explain_consistency(consistency, "history"), settings.store() as store:
+        if from_revision and from_revision > (current_revision := store.revision(consistency=consistency)) + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current_revision}")
         events = retained_changes(
             store,
@@ -65,13 +67,14 @@ def history(
             from_revision=from_revision or 0,
             keys_only=keys_only or summary,
             include_puts=not deletes,
+            consistency=consistency,
             on_compacted=compaction_revisions.append,
         )
         if summary:
             printed_count = _show_summaries(list(deque(_summarize_revisions(events), limit)), output_format)
         else:
             printed_count = _show_events(deque(events, limit) if limit else events, output_format)
-        should_suggest_prefix = not printed_count and not prefix and store.get(key) is None
+        should_suggest_prefix = not printed_count and not prefix and store.get(key, consistency=consistency) is None
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""
         print(f"no retained changes match {format_key(key)}{hint}", file=sys.stderr)

@@ -30,6 +30,7 @@ def retained_changes(
     from_revision: int = 0,
     keys_only: bool = False,
     include_puts: bool = True,
+    consistency: str = "linearizable",
     on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from `from_revision` on, oldest first, including deletes.
@@ -40,12 +41,17 @@ def retained_changes(
     """
     from danube_raft.errors import Compacted, Timeout
 
-    last_revision = store.revision(consistency="linearizable")
+    last_revision = store.revision(consistency=consistency)
     first_revision, has_yielded_event = max(from_revision, compaction_revision(store) + 1), False
     while first_revision <= last_revision:
         try:
             with store.watch(
-                key, from_revision=first_revision, keys_only=keys_only, puts=include_puts, exact=not prefix
+                key,
+                from_revision=first_revision,
+                keys_only=keys_only,
+                puts=include_puts,
+                exact=not prefix,
+                consistency=consistency,
             ) as watch:
                 while (previous_revision := watch.revision) < last_revision:
                     for event in watch.changes(STALL_TIMEOUT_MS, up_to=last_revision):

@@ -255,9 +255,13 @@ def pack_request(
     )
 
 
-def pack_operation(operation: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
+def pack_operation(
+    operation: Operation[Any], request_id: int, timeout_ms: int | None = None, consistency: str | None = None
+) -> bytes:
     """Pack a request that has no session, without checking it."""
-    return pack_request(operation.declaration.name, request_id, *operation.to_wire(), timeout_ms=timeout_ms)
+    return pack_request(
+        operation.declaration.name, request_id, *operation.to_wire(), timeout_ms=timeout_ms, consistency=consistency
+    )
 
 
 def unpack_replies(body: bytes) -> Iterator[WireReply]:

@@ -39,6 +39,7 @@ CALLS = {
     "leases": ("Lease/LeaseLeases", {}),
     "watch": ("Watch/Watch", {"create_request": KEY}),
     "status": ("Maintenance/Status", {}),
+    "snapshot": ("Maintenance/Snapshot", {}),
     "alarms": ("Maintenance/Alarm", {}),
     "members": ("Cluster/MemberList", {}),
     "linearizable members": ("Cluster/MemberList", {"linearizable": True}),
@@ -66,6 +67,8 @@ def probe(address, path):
 def summarize_call(address, method, *arguments):
     """The response without the addresses and sizes of this cluster."""
     response = call(address, method, *arguments)
+    if "blob" in response:
+        return {"blob": True}
     if "members" in response:
         response["members"] = len(response["members"])
     if "version" in response:

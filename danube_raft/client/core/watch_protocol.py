@@ -21,6 +21,7 @@ from danube_raft.client.core.call import AUTH_FAILURES_MAX, NODE_SPECIFIC_ERRORS
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
+from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchOp, WatchProgressOp
@@ -69,6 +70,8 @@ class WatchOptions(NamedTuple):
     """How many bytes the node may send ahead of the consumer."""
     exact: bool = False
     """Whether the only prefix is a whole key."""
+    consistency: str | None = None
+    """The consistency level of the watch's requests. With `stale`, a node without a leader serves the watch."""
 
     @staticmethod
     def create(
@@ -80,6 +83,7 @@ class WatchOptions(NamedTuple):
         deletes: bool,
         latest: bool = False,
         exact: bool = False,
+        consistency: str | None = None,
     ) -> WatchOptions:
         """The options for one prefix or several. Raises InvalidArgument or RequestTooLarge."""
         prefix_list: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes
@@ -89,9 +93,11 @@ class WatchOptions(NamedTuple):
             )
         if exact and len(prefix_list) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
-        options = WatchOptions(tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
+        options = WatchOptions(
+            tuple(prefix_list), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact, consistency
+        )
         op = options.to_operation(1 if from_revision is None else from_revision)
-        wire.validate_before_sending(op.declaration.name, op.to_wire())
+        wire.validate_before_sending(op.declaration.name, op.to_wire(), consistency=consistency)
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")
         return options
@@ -163,8 +169,7 @@ class WatchProtocol:
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
         return (
-            wire.pack_operation(self._options.to_operation(self.next_revision), self._watch_id)
-            + self._build_progress_request()
+            self._pack(self._options.to_operation(self.next_revision), self._watch_id) + self._build_progress_request()
         )
 
     def due_requests(self, now: float) -> bytes | None:
@@ -183,7 +188,7 @@ class WatchProtocol:
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
-        return wire.pack_operation(WatchCancelOp(watch=self._watch_id), self._session.next_request_id())
+        return self._pack(WatchCancelOp(watch=self._watch_id), self._session.next_request_id())
 
     def on_disconnect(self, now: float, auth_failure: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
@@ -255,16 +260,19 @@ class WatchProtocol:
 
     # ---------------------------------------------------------------- internals
 
+    def _pack(self, op: Operation[EmptyResult], request_id: int) -> bytes:
+        return wire.pack_operation(op, request_id, consistency=self._options.consistency)
+
     def _build_progress_request(self) -> bytes:
         request_id = self._session.next_request_id()
         self._control_request_ids.append(request_id)
-        return wire.pack_operation(WatchProgressOp(watch=self._watch_id), request_id)
+        return self._pack(WatchProgressOp(watch=self._watch_id), request_id)
 
     def _build_flow_control_request(self) -> bytes:
         request_id, credit_bytes = self._session.next_request_id(), self._unacked_consumed_bytes
         self._control_request_ids.append(request_id)
         self._unacked_consumed_bytes = 0
-        return wire.pack_operation(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
+        return self._pack(WatchCreditOp(watch=self._watch_id, credit_bytes=credit_bytes), request_id)
 
     def _on_wrong_cluster(self, cluster_id: int, now: float) -> None:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""

@@ -29,6 +29,7 @@ from danube_raft.client.value import JSON, RAW, Codec
 from danube_raft.errors import (
     ClusterIdMismatch,
     DanubeRaftError,
+    FutureRevision,
     InvalidArgument,
     NoConnection,
 )
@@ -205,16 +206,23 @@ class StoreBase:
         self, request: Request[ResultPage[T]], consistency: Consistency = None
     ) -> Generator[ResultPage[T], None, None]:
         next_request: Request[ResultPage[T]] | None = request
-        cluster_id = 0
+        cluster_id, is_stale = 0, (consistency or self._consistency) == STALE
         while next_request is not None:
-            call = self._call(next_request, consistency, cluster_id=cluster_id)
+            try:
+                call = self._call(next_request, consistency, cluster_id=cluster_id)
+            except FutureRevision:
+                if not (is_stale and cluster_id):
+                    raise
+                # The listing has failed over to a node that lags behind its first page.
+                call = self._call(next_request, SESSION, cluster_id=cluster_id)
             assert call.result is not None
             cluster_id = call.cluster_id
             page = next_request.decode(call.result)._replace(cluster_id=cluster_id)
             yield page
             next_request = page.next_request
             # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
-            consistency = SESSION
+            # A stale listing stays stale, because a node that has restarted without a quorum rejects session reads.
+            consistency = STALE if is_stale else SESSION
 
     def _list_records(self, query: RangeOp, consistency: Consistency) -> list[Record]:
         request = operation.list_records(self._codec, query, query.limit)
@@ -233,6 +241,7 @@ class StoreBase:
         deletes: bool = True,
         latest: bool = False,
         exact: bool = False,
+        consistency: Consistency = None,
     ) -> Watch:
         """Watch the keys under one or more prefixes. Close the watch after use.
 
@@ -246,11 +255,16 @@ class StoreBase:
             latest: If the consumer lags, deliver only the latest change of each key.
             exact: Treat `prefixes` as a single key, so that longer keys do not match. Read permission on that key is
                 sufficient.
+            consistency: With `"stale"`, the watch also works without a quorum. It then stays on a node that has no
+                leader, and may lag indefinitely. The client's default level does not have this effect. The level also
+                applies to the read that determines the default of `from_revision`.
 
         Returns:
             An iterator of events in revision order.
         """
-        options = WatchOptions.create(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
+        options = WatchOptions.create(
+            prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact, consistency
+        )
         return self._open_watch(options, from_revision, 0)
 
     def _open_watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> Watch:
@@ -260,7 +274,7 @@ class StoreBase:
             watch_cluster_id = cluster_id
             if start_revision is None:
                 # Fix the start revision, or a disconnect before the first event could skip events.
-                call = self._call(operation.empty_read())
+                call = self._call(operation.empty_read(), options.consistency)
                 start_revision, watch_cluster_id = call.revision + 1, call.cluster_id
             elif not self._endpoints.is_cluster_selected:
                 self._discover_cluster(self._timeout_ms)

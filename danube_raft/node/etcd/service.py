@@ -65,6 +65,8 @@ class NodeRequest(NamedTuple):
     """None: until the client's deadline, but no longer than `NODE_REQUEST_TIMEOUT_MS`."""
     user: bytes | None = None
     """The user on whose behalf the node serves the request. None means the client."""
+    retries_denial: bool = True
+    """Whether a denial is retried after `READ_BARRIER`, which needs a quorum."""
 
 
 INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
@@ -175,7 +177,12 @@ class Execution:
             # Drop the page. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = CONNECTION_LOST_REPLY
         last_request, self._retryable_request = self._retryable_request, None
-        if reply is not None and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and last_request is not None:
+        if (
+            reply is not None
+            and reply[REPLY_STATUS] in ACCESS_DENIED_CODES
+            and last_request is not None
+            and last_request.retries_denial
+        ):
             self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
             return
         try:
@@ -205,7 +212,7 @@ class Execution:
             self._send(node_request, self.step)
 
     def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
-        operation, consistency, timeout_ms, user = node_request
+        operation, consistency, timeout_ms, user, _ = node_request
         op_name = operation.declaration.name
         if timeout_ms is None:
             timeout_ms = min(self._timeout_ms, NODE_REQUEST_TIMEOUT_MS)

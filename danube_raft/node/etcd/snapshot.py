@@ -1,6 +1,7 @@
 """Snapshot: streams the state in etcd's file format.
 
-1. A linearizable read makes the node apply every write that was acknowledged before the call.
+1. A linearizable read makes the node apply every write that was acknowledged before the call. As in etcd, a node
+   without a quorum serves the call too: if it has no leader for longer than a failover takes, it skips this step.
 2. The node takes a snapshot in its own format, which only admins may request.
 3. A child process converts that file (`node/conversion.py`). Its output is read only as fast as the client reads it.
 
@@ -16,17 +17,26 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import Any, Final
 
+from danube_raft.errors import NoLeader, Timeout
 from danube_raft.etcd_file.bolt_pages import SHA256_BYTES
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import server_error
-from danube_raft.node.etcd.service import READ_BARRIER, Client, NodeRequest, serve_coroutine
+from danube_raft.node.etcd.records import EtcdError, server_error
+from danube_raft.node.etcd.service import (
+    INTERNAL_SUPERUSER,
+    NODE_REQUEST_TIMEOUT_MS,
+    READ_BARRIER,
+    Client,
+    NodeRequest,
+    serve_coroutine,
+)
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.snapshot_file import SnapshotMeta
-from danube_raft.wire.client import REPLY_RESULT
-from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
+from danube_raft.wire.client import REPLY_RESULT, STALE
+from danube_raft.wire.cluster_operations import LeadershipPollOp, SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
 from danube_raft.wire.codec import as_named_tuple
 
 MAX_SNAPSHOT_CALLS: Final = 8
@@ -38,6 +48,8 @@ SNAPSHOT_TIMEOUT_S: Final = 600
 """How long the node may need for its snapshot."""
 STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a response unread."""
+FAILOVER_WAIT_FACTOR: Final = 1.5
+"""How long a call waits for a leader, in units of `election_max_ms`."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -55,11 +67,16 @@ class SnapshotCalls:
 
     async def _stream_snapshot(self, call: Rpc, _request: Any, client: Client) -> Any:
         """Send the database, and return the last response. As in etcd, that response has only the SHA-256."""
+        has_quorum = await _catch_up_with_leader(client)
         # The permission is checked first, so that no other user can occupy the queue.
-        await client.request(READ_BARRIER)
         index = (await _request_snapshot(client, 0)).requested_index
         if self._call_count >= MAX_SNAPSHOT_CALLS:
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
+        if not has_quorum:
+            log.warning(
+                "the snapshot for etcd client %s may lack acknowledged writes, because this node has no leader",
+                client.host,
+            )
         self._call_count += 1
         try:
             async with self._conversion_lock:
@@ -70,9 +87,39 @@ class SnapshotCalls:
             self._call_count -= 1
 
 
+async def _catch_up_with_leader(client: Client) -> bool:
+    """Wait until the node has applied every acknowledged write. Returns False if it has no leader.
+
+    Raises EtcdError if it has a leader but lags, because a healthy cluster must not return an incomplete snapshot.
+    """
+    failover_wait_ms = round(FAILOVER_WAIT_FACTOR * client.link.config.election_max_ms)
+    barrier = READ_BARRIER._replace(timeout_ms=failover_wait_ms)
+    started_at = leader_seen_at = monotonic()
+    while True:
+        try:
+            await client.request(barrier)
+        except EtcdError as error:
+            if error.code not in (NoLeader.code, Timeout.code):
+                raise
+            if error.code == Timeout.code or await _has_leader(client):
+                barrier, leader_seen_at = READ_BARRIER, monotonic()
+                if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:
+                    raise
+            elif monotonic() - leader_seen_at >= failover_wait_ms / 1_000:
+                return False
+        else:
+            return True
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _has_leader(client: Client) -> bool:
+    reply = await client.request(NodeRequest(LeadershipPollOp(), user=INTERNAL_SUPERUSER))
+    return LeadershipPollOp.read_result(reply[REPLY_RESULT:]).leader_id != 0
+
+
 async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
     """Request a snapshot that includes the entry `index`, or the applied index if it is 0."""
-    reply = await client.request(NodeRequest(SnapshotTakeOp(index=index)))
+    reply = await client.request(NodeRequest(SnapshotTakeOp(index=index), STALE, retries_denial=False))
     return SnapshotTakeOp.read_result(reply[REPLY_RESULT:])
 
 

@@ -2,8 +2,8 @@
 
 - After a start the state is stale, because the cluster may have committed more entries in the meantime. The node first
   requests a read index, as for a linearizable read. Until it has applied that index, it rejects requests immediately,
-  so that clients try another node. Only stale reads need no leader: they are admitted once the node has applied
-  everything that it had itself recorded as committed. The client port opens when the node has caught up, or one
+  so that clients try another node. Only stale reads and watches need no leader: they are admitted once the node has
+  applied everything that it had itself recorded as committed. The client port opens when the node has caught up, or one
   election timeout after the start, so that a node without a leader can report its condition.
 - A write is rejected if it is too large or the disk is nearly full. Commands that free space or keep leases alive are
   rejected only by a node that was started on a full disk. Disk space is not checked at apply time, because replicas
@@ -114,7 +114,7 @@ class Admission(Service):
         if self.caught_up or op_kind not in (READ, WATCH, WRITE):
             return
         can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
-        if not (can_serve_stale and op_kind == READ and request.fields[CONSISTENCY] == STALE):
+        if not (can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
 
     def _check_feature_level(self, request: ClientRequest) -> None:

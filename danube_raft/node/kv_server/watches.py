@@ -9,9 +9,9 @@ Each event-loop iteration sends a bounded number of bytes and scans a bounded nu
 deferred to later iterations.
 
 A node without a leader can lag indefinitely, so it withholds progress marks until it has a leader. A client that
-receives nothing fails over to another node. The etcd port is an exception, because etcd serves watches without a
-leader. Its watches always get their marks, and one extra mark when they catch up with the revision at which they were
-opened. These marks also carry the compaction revision.
+receives nothing fails over to another node. Exceptions are watches with the consistency level `stale`, and the etcd
+port, because etcd serves watches without a leader. Its watches always get their marks, and one extra mark when they
+catch up with the revision at which they were opened. These marks also carry the compaction revision.
 
 If a connection's send queue is full, a frame is dropped, which leaves a gap in a watch. The node then closes all
 watches of that connection, and retries the error until it is sent. The client resumes from its cursor and receives the
@@ -37,7 +37,7 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Quota, Replica, Service, route
 from danube_raft.node.kv_server.usage import RequestOrigin
-from danube_raft.wire.client import FRAME_PROGRESS, REQUEST_ID, STATUS_OK, ProgressFrame
+from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.permissions import shared_prefix
@@ -403,7 +403,9 @@ class WatchService(Service):
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
     def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.is_progress_notify_deferred = not (self._replica.role.leader_id or watch.is_from_etcd_port)
+        watch.is_progress_notify_deferred = not (
+            self._replica.role.leader_id or watch.is_from_etcd_port or watch.request.fields[CONSISTENCY] == STALE
+        )
         if not watch.is_progress_notify_deferred:
             watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
             frame = ProgressFrame(
