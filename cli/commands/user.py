@@ -21,7 +21,7 @@ import typer
 
 from ..exit_codes import NOT_FOUND
 from ..options import Settings, command_group, parse_text_argument, with_settings
-from ..output import Format, escape_controls, fail, print_line, show, show_fields
+from ..output import Format, escape_controls, fail, print_line, show, show_fields, warn
 from .key import create_key_files
 from .kv import read_stdin
 from .role import RoleArgument, open_admin_store
@@ -57,6 +57,14 @@ WriteOption = Annotated[
 ]
 AdminOption = Annotated[
     bool, typer.Option("--admin", help="Grant all permissions, including user and membership management.")
+]
+SnapshotOption = Annotated[
+    bool,
+    typer.Option(
+        "--snapshot",
+        allow_from_autoenv=False,
+        help="Allow saving snapshots, for a backup job. A snapshot contains all keys, values and password hashes.",
+    ),
 ]
 
 
@@ -100,6 +108,10 @@ def _print_users(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
         header += ("ROLES", "PASSWORD")
         for row, user in zip(rows, users.values(), strict=True):
             row.extend((",".join(user.get("roles", ())), "yes" if user.get("has_password") else ""))
+    if any("snapshot" in user for user in users.values()):
+        header.append("SNAPSHOT")
+        for row, user in zip(rows, users.values(), strict=True):
+            row.append("yes" if user.get("snapshot") else "")
     lines = ("\t".join(map(escape_controls, row)) for row in rows)
     show(settings.format(Format.TABLE), users, header, rows, lines)
 
@@ -126,6 +138,7 @@ def add(
     read: ReadOption = None,
     write: WriteOption = None,
     admin: AdminOption = False,
+    snapshot: SnapshotOption = False,
     password: Annotated[
         bool,
         typer.Option(
@@ -143,11 +156,12 @@ def add(
     \b
       danube-raft user add broker --write /topics
       danube-raft user add patroni --password
+      danube-raft user add backup --snapshot
     """
     from danube_raft.errors import InvalidArgument
 
     if password or no_key:
-        _add_user_without_access_key(settings, name, password, read or [], write or [], admin)
+        _add_user_without_access_key(settings, name, password, read or [], write or [], admin, snapshot)
         return
 
     def create_user(store: MetadataStore) -> None:
@@ -155,28 +169,59 @@ def add(
             raise InvalidArgument(
                 f"user {name} already exists: see `danube-raft user set` and `danube-raft user key add`"
             )
-        store.set_user(name, read or (), write or (), admin=admin)
+        _set_user(store, name, read or [], write or [], admin, snapshot)
 
     _add_key(settings, name, name, f"{name}.key", create_user)
 
 
 def _add_user_without_access_key(
-    settings: Settings, name: str, has_password: bool, read_paths: list[str], write_paths: list[str], admin: bool
+    settings: Settings,
+    name: str,
+    has_password: bool,
+    read_paths: list[str],
+    write_paths: list[str],
+    admin: bool,
+    snapshot: bool,
 ) -> None:
     from danube_raft.wire.client import validate_before_sending
     from danube_raft.wire.user_operations import UserSetOp
 
-    has_permissions = bool(read_paths or write_paths or admin)
+    has_permissions = bool(read_paths or write_paths or admin or snapshot)
     if has_permissions:
         # A bad path must not leave a user behind.
         op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
         validate_before_sending(op.declaration.name, op.to_wire())
     password = _read_password(name) if has_password else None
     with settings.store() as store:
+        if snapshot:
+            _check_snapshot_permission_supported(store)
         store.create_user(name, password)
         if has_permissions:
-            store.set_user(name, read_paths, write_paths, admin=admin)
+            _set_user(store, name, read_paths, write_paths, admin, snapshot)
     print_line(f"added user {escape_controls(name)}")
+
+
+def _check_snapshot_permission_supported(store: MetadataStore) -> None:
+    """Raise ProtocolVersion below feature level 4. A node of an older release would report only a surplus argument."""
+    from danube_raft.wire.feature_levels import feature_level_error
+
+    store.revision(consistency="linearizable")
+    if store.status().get("feature_level", 1) < 4:
+        raise feature_level_error("the snapshot permission", 4)
+
+
+def _set_user(
+    store: MetadataStore, name: str, read_paths: list[str], write_paths: list[str], admin: bool, snapshot: bool
+) -> None:
+    """Replace a user's paths and flags, and state what the snapshot permission discloses."""
+    if snapshot:
+        _check_snapshot_permission_supported(store)
+    store.set_user(name, read_paths, write_paths, admin=admin, snapshot=snapshot)
+    if snapshot and not admin:
+        warn(
+            f"through a snapshot, user {name} can read all keys and values, and can guess the passwords of all users "
+            "offline. Admins that have a password need a long, random password"
+        )
 
 
 def _read_password(user_name: str) -> str | bytes:
@@ -249,15 +294,16 @@ def set_permissions(
     read: ReadOption = None,
     write: WriteOption = None,
     admin: AdminOption = False,
+    snapshot: SnapshotOption = False,
 ) -> None:
     """Replace the path permissions of a user.
 
-    The user's access keys, password and roles are not changed.
+    --admin and --snapshot are revoked unless you pass them. The user's access keys, password and roles are not changed.
     """
     with settings.store() as store:
         if name not in _list_users_as_admin(store):
             fail(f"user {name} does not exist", NOT_FOUND)
-        store.set_user(name, read or (), write or (), admin=admin)
+        _set_user(store, name, read or [], write or [], admin, snapshot)
 
 
 @app.command()

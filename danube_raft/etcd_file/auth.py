@@ -2,7 +2,8 @@
 
 etcd has neither paths nor an admin flag. Writing gives such a user an equivalent role: a generated role for its paths,
 and `root` for the flag. Reading reverses this for each role that the user still has unchanged. A permission that was
-revoked in etcd stays revoked.
+revoked in etcd stays revoked. The snapshot permission has no equivalent role. It has no effect in etcd, and reading
+restores it unless the user was deleted.
 
 Token secrets are never written. Reading generates new secrets, so clients log in again.
 """

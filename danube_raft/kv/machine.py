@@ -321,7 +321,7 @@ class Machine(ReplicatedState):
 
     @user_ops.UserSetOp.handler(_handlers)
     def _set_user(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:
-        user = self.users.with_permissions(op.name, read=op.read, write=op.write, admin=op.admin)
+        user = self.users.with_permissions(op.name, read=op.read, write=op.write, admin=op.admin, snapshot=op.snapshot)
         return user_ops.UserRecordResult(self._write_user(op.name, user))
 
     @user_ops.UserRemoveOp.handler(_handlers)

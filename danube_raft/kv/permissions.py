@@ -90,9 +90,11 @@ class EffectivePermissions:
         read: tuple[str, ...] = (),
         write: tuple[str, ...] = (),
         roles: Mapping[str, Sequence[Permission]] | None = None,
+        snapshot: bool = False,
     ) -> None:
         self.admin = admin or (roles is not None and ROOT in roles)
         self.roles = roles
+        self.snapshot = snapshot
         self.has_write_paths = bool(write)
         self.read = PathSet(read + write)
         self.write = PathSet(write)
@@ -139,4 +141,6 @@ class EffectivePermissions:
             return self.read.covers(requirement) or _spans_cover(self._readable_spans, requirement)
         if requirement.permission == permissions.WRITE:
             return self.write.covers(requirement) or _spans_cover(self._writable_spans, requirement)
+        if requirement.permission == permissions.SNAPSHOT:
+            return self.snapshot
         return requirement.permission == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable_spans))

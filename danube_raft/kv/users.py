@@ -76,16 +76,28 @@ class User(NamedTuple):
     """The Z85-encoded public key of each key owner."""
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
+    snapshot: bool = False
+    """Whether the user may save snapshots, from feature level 4 on."""
 
     def to_json(self) -> bytes:
         """The value of the record: the same bytes on every replica."""
-        return json.dumps(self._asdict(), sort_keys=True, ensure_ascii=False).encode()
+        fields = self._asdict()
+        if not self.snapshot:
+            # Replicas of older releases write the record without this field.
+            del fields["snapshot"]
+        return json.dumps(fields, sort_keys=True, ensure_ascii=False).encode()
 
     @classmethod
     def from_json(cls, value: bytes) -> User:
         """Decode the value of a record."""
         fields = json.loads(value)
-        return cls(fields["admin"], fields["keys"], tuple(fields["read"]), tuple(fields["write"]))
+        return cls(
+            fields["admin"],
+            fields["keys"],
+            tuple(fields["read"]),
+            tuple(fields["write"]),
+            fields.get("snapshot", False),
+        )
 
 
 class UserCredential(NamedTuple):
@@ -102,7 +114,9 @@ class UserCredential(NamedTuple):
         """Return the first permission that a client operation requires and this credential lacks, or None."""
         if self.permissions.admin and op.declaration.kind != INTERNAL:
             return None
-        return self.permissions.find_missing(op.required_permissions(), self.has_etcd_lease_rules)
+        # etcd lets every user grant leases and revoke those without keys. A backup job must not be able to write.
+        can_use_leases = self.has_etcd_lease_rules and not self.permissions.snapshot
+        return self.permissions.find_missing(op.required_permissions(), can_use_leases)
 
 
 class Users:
@@ -171,7 +185,7 @@ class Users:
         user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())
         roles = {role: self.accounts.roles.get(role, ()) for role in account.roles}
         effective_permissions = EffectivePermissions(
-            user.admin, user.read, user.write, roles if self._supports_roles else None
+            user.admin, user.read, user.write, roles if self._supports_roles else None, user.snapshot
         )
         credentials = {
             key: UserCredential(name, key_owner, effective_permissions) for key_owner, key in user.keys.items()
@@ -183,14 +197,16 @@ class Users:
 
     # ---------------------------------------------------------------- changes
 
-    def with_permissions(self, name: str, read: tuple[str, ...], write: tuple[str, ...], admin: bool) -> User:
+    def with_permissions(
+        self, name: str, read: tuple[str, ...], write: tuple[str, ...], admin: bool, snapshot: bool = False
+    ) -> User:
         """Return the user with these permissions, keeping any existing access keys. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
             if len(self.by_name) >= limits.MAX_USERS:
                 raise InvalidArgument(details=TOO_MANY_USERS)
             user = User()
-        return user._replace(admin=admin, read=read, write=write)
+        return user._replace(admin=admin, read=read, write=write, snapshot=snapshot)
 
     def with_key(self, name: str, key_owner: str, key: str) -> User:
         """Return the user with an additional access key. Raises InvalidArgument."""

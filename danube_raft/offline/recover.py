@@ -116,6 +116,8 @@ def _describe_user(user: User, account: Account) -> str:
         parts.append("password")
     if user.admin:
         parts.append("admin")
+    if user.snapshot:
+        parts.append("snapshot")
     grants_by_label = {"roles": account.roles, "read": user.read, "write": user.write}
     return "; ".join(parts + [f"{label} {', '.join(grants)}" for label, grants in grants_by_label.items() if grants])
 

@@ -244,6 +244,12 @@ class DigestReportsOp(_AdminRequest[DigestReportsResult], name="digest_reports")
 # ---------------------------------------------------------------- snapshots
 
 
+class _SnapshotRequest(
+    Operation[ResultT], kind=ADMIN, requires=(permissions.RequiredPermission(permissions.SNAPSHOT),)
+):
+    """An administrative request that admins and users with the snapshot permission may send."""
+
+
 class SnapshotRow(NamedTuple):
     """The snapshot in the result of `snapshot_take`."""
 
@@ -260,7 +266,7 @@ class SnapshotTakeResult(NamedTuple):
     snapshot: WireArray | None
 
 
-class SnapshotTakeOp(_AdminRequest[SnapshotTakeResult], name="snapshot_take"):
+class SnapshotTakeOp(_SnapshotRequest[SnapshotTakeResult], name="snapshot_take"):
     """Request a snapshot that includes a log index.
 
     Result: requested index (0: the applied index), and [index, term, size in bytes, SHA-256] of a snapshot that
@@ -276,7 +282,7 @@ class SnapshotChunkResult(NamedTuple):
     data: bytes | None
 
 
-class SnapshotChunkOp(_AdminRequest[SnapshotChunkResult], name="snapshot_chunk"):
+class SnapshotChunkOp(_SnapshotRequest[SnapshotChunkResult], name="snapshot_chunk"):
     """Read a chunk of a snapshot.
 
     Result: bytes of the snapshot file, empty past its end; nil if a newer snapshot has replaced it.

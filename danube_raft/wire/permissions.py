@@ -21,6 +21,8 @@ A role may permit writing alone, so a write that reveals a value needs READ as w
 """
 ANY_WRITE = "any write"
 """Permission to write at least one key, no matter which."""
+SNAPSHOT = "snapshot"
+"""Permission to take and download snapshots."""
 ADMIN = "admin"
 NODE = "node"
 """Required for operations that only a node issues. No user has this permission."""

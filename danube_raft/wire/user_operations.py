@@ -25,13 +25,17 @@ class UserRecordResult(NamedTuple):
     mod_revision: int
 
 
-class UserSetOp(AdminWrite[UserRecordResult], name="user_set", needs_space=False):
-    """Create a user, or replace its paths. Result: mod_revision of the user's record."""
+class UserSetOp(AdminWrite[UserRecordResult], name="user_set", needs_space=False, added_arguments=1):
+    """Create a user, or replace its paths and flags.
+
+    Result: mod_revision of the user's record. The argument `snapshot` needs feature level 4.
+    """
 
     name: UserNameArg
     read: PathsArg
     write: PathsArg
     admin: BoolArg = False
+    snapshot: BoolArg = False
 
 
 class UserRemoveOp(AdminWrite[RemovedResult], name="user_remove", needs_space=False):
@@ -162,8 +166,8 @@ class UserListResult(NamedTuple):
 class UserListOp(Operation[UserListResult], name="user_list", kind=READ):
     """List users.
 
-    Result: map from user name to admin, keys, read, write, roles, has_password, for all users or the named user. Every
-    user may query itself.
+    Result: map from user name to admin, keys, read, write, snapshot, roles, has_password, for all users or the named
+    user. Every user may query itself.
     """
 
     name: EtcdNameOrEmptyArg = ""
@@ -228,6 +232,6 @@ class WhoamiResult(NamedTuple):
 class WhoamiOp(Operation[WhoamiResult], name="whoami", kind=ADMIN, requires=permissions.ANY_USER):
     """Describe the sender.
 
-    Result: map: user, holder, admin, readable and writable paths, roles with their permissions if there are any, and
-    client_port: the public keys of the client ports.
+    Result: map: user, holder, admin, readable and writable paths, roles with their permissions if there are any,
+    snapshot if the user has that permission, and client_port: the public keys of the client ports.
     """

@@ -68,7 +68,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "compact": ((300,), (300, False)),
     "alarm": ((7, "nospace", False), (7, "nospace", False)),
     "digest": ((), ()),
-    "user_set": (("u", ("/a",), ()), ("u", ("/a",), (), False)),
+    "user_set": (("u", ("/a",), ()), ("u", ("/a",), (), False, False)),
     "user_remove": (("u",), ("u",)),
     "user_key_add": (("u", "h", "k" * 40), ("u", "h", "k" * 40)),
     "quota": ((), ()),

@@ -98,7 +98,8 @@ class AsyncAdministration(AsyncStoreBase):
         """Return the user that this client's access key belongs to, and that user's permissions.
 
         In the result, `client_port` lists the public keys with which nodes authenticate to clients. For a user with
-        roles, `roles` maps each role to the key, range end and access type of its permissions.
+        roles, `roles` maps each role to the key, range end and access type of its permissions. `snapshot` is
+        present only for a user with the snapshot permission.
         """
         return await self._send(build_request(WhoamiOp(), lambda result: result.identity))
 
@@ -292,7 +293,7 @@ class AsyncAdministration(AsyncStoreBase):
 
         Returns:
             A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
-            `roles` and `has_password` are present only for users that have them.
+            `roles`, `has_password` and `snapshot` are present only for users that have them.
         """
         status = await self.status()
         if operation.supports_roles(status):
@@ -347,8 +348,10 @@ class AsyncAdministration(AsyncStoreBase):
         """
         await self._send(build_request_without_result(UserRevokeRoleOp(name=name, role=role)))
 
-    async def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
-        """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
+    async def set_user(
+        self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False, snapshot: bool = False
+    ) -> int:
+        """Create a user, or replace the paths and flags of an existing user, who keeps its access keys.
 
         The path `/a` matches that key and all keys under `/a/`, `/a*` matches all keys that start with `/a`, and `*`
         matches all keys.
@@ -358,11 +361,13 @@ class AsyncAdministration(AsyncStoreBase):
             read: A path, or a sequence of paths, that the user may read.
             write: A path, or a sequence of paths, that the user may read and write.
             admin: Make the user an admin.
+            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes. Needs
+                feature level 4.
 
         Returns:
             The revision of the change.
         """
-        return await self._send(operation.user_set(name, read, write, admin))
+        return await self._send(operation.user_set(name, read, write, admin, snapshot))
 
     async def remove_user(self, name: str) -> int:
         """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""

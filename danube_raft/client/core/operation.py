@@ -435,10 +435,11 @@ def member_change_timeout_error(response: MemberChangeProgress, timeout_ms: int)
     )
 
 
-def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
-    """Set the path permissions of a user."""
+def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool) -> Request[int]:
+    """Set the paths and flags of a user."""
     read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
-    return build_request(UserSetOp(name=name, read=read, write=write, admin=admin), lambda result: result.mod_revision)
+    op = UserSetOp(name=name, read=read, write=write, admin=admin, snapshot=snapshot)
+    return build_request(op, lambda result: result.mod_revision)
 
 
 def supports_roles(status: NodeStatus) -> bool:
@@ -503,7 +504,7 @@ def set_quota(quota_bytes: int) -> Request[QuotaStatus]:
 
 
 def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
-    """List users in the form of their records, plus `roles` and `has_password` where they apply."""
+    """List users in the form of their records, plus `roles`, `has_password` and `snapshot` where they apply."""
 
     def describe_user(user: dict[str, Any]) -> dict[str, Any]:
         description = {
@@ -513,6 +514,7 @@ def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
             "write": list(user["write"]),
         }
         optional_fields = {"roles": list(user["roles"]), "has_password": user["has_password"]}
+        optional_fields["snapshot"] = user.get("snapshot")
         return description | {field: value for field, value in optional_fields.items() if value}
 
     return build_request(

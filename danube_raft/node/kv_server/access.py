@@ -184,8 +184,9 @@ class Access(Service):
             "write": user.write,
             "client_port": self._client_port_keys,
         }
-        roles = key_owner.permissions.roles
-        self._replica.respond(request, WhoamiResult({**identity, "roles": roles} if roles else identity))
+        optional_fields = {"roles": key_owner.permissions.roles, "snapshot": user.snapshot}
+        identity |= {name: value for name, value in optional_fields.items() if value}
+        self._replica.respond(request, WhoamiResult(identity))
 
     def _user_record(self, key_owner: UserCredential) -> User:
         if key_owner.user:
@@ -276,6 +277,8 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
     key = raw_key if isinstance(raw_key, str) else repr(bytes(raw_key))
     if permission == permissions.ANY_WRITE:
         return f"{subject} may not use {op}: it has no write permission"
+    if permission == permissions.SNAPSHOT:
+        return f"{subject} may not use {op}: admin permission is required, or the snapshot permission"
     if permission not in (permissions.READ, permissions.WRITE):
         return f"{subject} may not use {op}: admin permission is required"
     if key_owner.permissions.roles:

@@ -31,6 +31,7 @@ from danube_raft.errors import (
     RequestTooLarge,
 )
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort
@@ -105,8 +106,7 @@ class Admission(Service):
         if op_kind == WRITE:
             if request.size > MAX_REQUEST_BYTES:
                 raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {MAX_REQUEST_BYTES}")
-            feature_level = self._replica.machine.feature_level
-            if feature_level < 3 or feature_level < op_declaration.feature_level:
+            if self._replica.machine.feature_level < FEATURE_LEVEL:
                 self._check_feature_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
@@ -127,6 +127,8 @@ class Admission(Service):
             # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
             if request.key == ANONYMOUS and self._replica.identity.node_id not in machine.member_ids:
                 raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
+        if machine.feature_level < 4:
+            feature_levels.check_level_4_arguments(request.fields)
         feature_levels.check_operation(OPERATIONS[request.fields[OP]], machine.feature_level)
 
     def check_space(self, request: ClientRequest) -> None:
