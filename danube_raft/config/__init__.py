@@ -14,7 +14,14 @@ from __future__ import annotations
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_address, is_loopback, split_address
 from danube_raft.config.checks import SEEDS_MAX
-from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, MIB, NEVER, Config, setting_descriptions
+from danube_raft.config.settings import (
+    FRAME_OVERHEAD_BYTES,
+    MIB,
+    NEVER,
+    Config,
+    scale_snapshot_limit,
+    setting_descriptions,
+)
 from danube_raft.config.sources import load, parse_path
 from danube_raft.config.variables import PREFIX as ENV_PREFIX
 from danube_raft.config.variables import unknown_variable_warnings
@@ -31,6 +38,7 @@ __all__ = [
     "is_loopback",
     "load",
     "parse_path",
+    "scale_snapshot_limit",
     "setting_descriptions",
     "split_address",
     "unknown_variable_warnings",

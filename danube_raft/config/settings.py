@@ -36,6 +36,15 @@ FRAME_OVERHEAD_BYTES = 64 << 10
 """Space reserved in a peer message for everything except its entries."""
 
 
+SNAPSHOT_LIMIT_BASE_BYTES = 2_048 * MIB
+"""The state size for which the limits on a snapshot's duration and retained log are specified."""
+
+
+def scale_snapshot_limit(limit: int, state_bytes: int) -> int:
+    """Scale a limit in proportion to a larger state, so that raising the quota demands no faster disk or network."""
+    return max(limit, limit * state_bytes // SNAPSHOT_LIMIT_BASE_BYTES)
+
+
 class Section(NamedTuple):
     """A group of settings in the reference.
 
@@ -261,7 +270,8 @@ class Config:
         doc="Upper bound of the pause between two snapshots, which grows with the time that a snapshot takes. Also "
             "the pause after a failed snapshot.")
     snapshot_max_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
-        doc="Time after which an unfinished snapshot or digest is aborted.")
+        doc="Time after which an unfinished snapshot or digest is aborted. It grows in proportion for a state "
+            "above 2 GiB.")
     snapshot_tail_entries: int = setting(SNAPSHOTS, 1_000, low=0,
         doc="Number of log entries retained before the newest snapshot, so that a follower that lags slightly can "
             "catch up from the log. Also the maximum lag at which a learner can be promoted.")
@@ -273,9 +283,10 @@ class Config:
         doc="Maximum number of snapshot chunks in flight to one node.")
     snapshot_pin_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
         doc="Maximum time for which the log that follows a snapshot is retained for a node that receives the "
-            "snapshot.")
+            "snapshot. It grows in proportion for a snapshot above 2 GiB.")
     snapshot_pin_bytes: int = setting(SNAPSHOTS, 1_024 * MIB, low=1_024,
-        doc="Maximum size of the log that is retained for a node that receives a snapshot.")
+        doc="Maximum size of the log that is retained for a node that receives a snapshot. It grows in proportion "
+            "for a snapshot above 2 GiB.")
     page_max_bytes: int = setting(REQUESTS, MIB, low=1_024, high=16 * MIB,
         doc="Maximum total size of the records in one response. Larger results are paginated.")
     page_max_records: int = setting(REQUESTS, 5_000, low=1, high=100_000,
@@ -319,6 +330,10 @@ class Config:
         """Whether other hosts can reach the client port or the Raft port without an access key."""
         hosts = [split_address(name, getattr(self, name))[0] for name in ("raft_listen", "client_listen")]
         return not self.cluster_key_file and not all(map(is_loopback, hosts))
+
+    def snapshot_timeout_ms(self, state_bytes: int) -> int:
+        """The time after which a snapshot or digest of a state of this size is aborted."""
+        return scale_snapshot_limit(self.snapshot_max_ms, state_bytes)
 
     def to_json(self) -> str:
         """Encode the settings for a child process."""

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from danube_raft.config import Config
+from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.node.consensus.snapshot_receiver import SnapshotReceiver
 from danube_raft.node.consensus.snapshot_sender import SnapshotSender
@@ -368,10 +368,8 @@ class Retention:
         if self.newest_snapshot is None or self.older_snapshot is None:
             return 0
         target_index = min(self.older_snapshot.index, self._retained_log_start_index(self.newest_snapshot.index))
-        if (
-            pinned_index is not None
-            and self._committed_bytes - self._log_bytes_up_to(pinned_index) <= self._config.snapshot_pin_bytes
-        ):
+        max_pinned_bytes = scale_snapshot_limit(self._config.snapshot_pin_bytes, self.newest_snapshot.size_bytes)
+        if pinned_index is not None and self._committed_bytes - self._log_bytes_up_to(pinned_index) <= max_pinned_bytes:
             target_index = min(target_index, pinned_index)
         return max(target_index, 0)
 

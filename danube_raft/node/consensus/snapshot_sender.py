@@ -24,7 +24,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from danube_raft.config import NEVER, Config
+from danube_raft.config import NEVER, Config, scale_snapshot_limit
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 
@@ -119,14 +119,14 @@ class SnapshotSender:
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
-        max_log_retention_ms = self._config.snapshot_pin_ms
         pinned_indexes = [
-            transfer.snapshot.index
-            for transfer in self._transfers.values()
-            if now - transfer.started_at < max_log_retention_ms
+            transfer.snapshot.index for transfer in self._transfers.values() if now < self._pin_expires_at(transfer)
         ]
         pinned_indexes += [index for index, expires_at in self._log_retention_pins.values() if now < expires_at]
         return min(pinned_indexes, default=None)
+
+    def _pin_expires_at(self, transfer: SnapshotTransfer) -> int:
+        return transfer.started_at + scale_snapshot_limit(self._config.snapshot_pin_ms, transfer.snapshot.size_bytes)
 
     def record_request(self, peer_id: int, index: int, now: int) -> None:
         """Record that peer `peer_id`, which has no state, requests a snapshot that reaches `index`."""
@@ -286,10 +286,7 @@ class SnapshotSender:
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
         elapsed_ms = now - transfer.started_at
-        self._log_retention_pins[peer_id] = (
-            transfer.snapshot.index,
-            transfer.started_at + self._config.snapshot_pin_ms,
-        )
+        self._log_retention_pins[peer_id] = (transfer.snapshot.index, self._pin_expires_at(transfer))
         if transfer.is_installed:
             log.info(
                 "%s installed the snapshot at index %d after %d ms",

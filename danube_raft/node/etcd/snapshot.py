@@ -38,14 +38,13 @@ from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.cluster_operations import LeadershipPollOp, SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
 from danube_raft.wire.codec import as_named_tuple
+from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
 RESPONSE_CHUNK_BYTES: Final = 32 << 10
 """As in etcd."""
 POLL_INTERVAL_S: Final = 0.05
-SNAPSHOT_TIMEOUT_S: Final = 600
-"""How long the node may need for its snapshot."""
 STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a response unread."""
 FAILOVER_WAIT_FACTOR: Final = 1.5
@@ -125,8 +124,9 @@ async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
 
 async def _await_snapshot_file(client: Client, index: int) -> Path:
     """Wait for a snapshot that includes the entry `index`, and return its file."""
+    timeout_s = client.link.config.snapshot_timeout_ms(MAX_QUOTA_BYTES) / 1_000
     with suppress(TimeoutError):
-        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             while True:
                 snapshot_row = (await _request_snapshot(client, index)).snapshot
                 if snapshot_row is not None:
@@ -135,7 +135,7 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_INTERVAL_S)
     raise server_error(
-        Status.UNAVAILABLE, f"timed out after {SNAPSHOT_TIMEOUT_S} s waiting for a snapshot; see the node's log"
+        Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"
     )
 
 

@@ -101,7 +101,9 @@ class DigestService(Service):
         self._level_raiser = level_raiser
         self._level_confirmation = level_confirmation
         self._snapshot_dir = snapshot_dir
-        self._hash_job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
+        self._hash_job_runner = JobRunner(
+            start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes)
+        )
         self._last_hashed_log_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
         self._comparable_digest_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)

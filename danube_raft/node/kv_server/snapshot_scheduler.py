@@ -157,7 +157,7 @@ class SnapshotService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._replace_state = replace_state
-        self._job_runner = JobRunner(start_job, replica.config.snapshot_max_ms)
+        self._job_runner = JobRunner(start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes))
         self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
         self.wakeup_applied_bytes_threshold = NEVER

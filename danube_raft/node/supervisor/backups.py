@@ -204,7 +204,8 @@ class BackupScheduler:
     def _take_snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
         self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
-        deadline = time.monotonic() + self._config.snapshot_max_ms / 1_000
+        state_bytes = self._view.report(KV).get("state_bytes", 0)
+        deadline = time.monotonic() + self._config.snapshot_timeout_ms(state_bytes) / 1_000
         result = self._request(SnapshotTakeOp())
         snapshot_poll_request = SnapshotTakeOp(index=result.requested_index)
         while result.snapshot is None:

@@ -65,12 +65,16 @@ StartJob: TypeAlias = Callable[[bytes, Callable[[SnapshotEncoder], JobSteps]], B
 
 
 class JobRunner:
-    """Runs one job at a time for its owner, which calls `tick` at `poll_at`. Aborts a job that exceeds `timeout_ms`."""
+    """Runs one job at a time for its owner, which calls `tick` at `poll_at`.
 
-    def __init__(self, start_job: StartJob, timeout_ms: int) -> None:
+    `get_timeout_ms` returns the time after which a job that starts now is aborted.
+    """
+
+    def __init__(self, start_job: StartJob, get_timeout_ms: Callable[[], int]) -> None:
         self.poll_at = NEVER
         self._start_job = start_job
-        self._timeout_ms = timeout_ms
+        self._get_timeout_ms = get_timeout_ms
+        self._timeout_ms = 0
         self._job: BackgroundJob | None = None
         self.started_at = 0
         self._abort_reason: JobFailure | None = None
@@ -96,6 +100,7 @@ class JobRunner:
     ) -> None:
         """Start a job. When it ends, `on_done` is called with its outcome and the current time."""
         assert self._job is None, "one job at a time"
+        self._timeout_ms = self._get_timeout_ms()
         self._job = self._start_job(name, job_function)
         self._on_done, self.started_at, self._abort_reason = on_done, now, None
         self.poll_at = now + self._job.poll_interval_ms

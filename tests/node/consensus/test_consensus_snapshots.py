@@ -325,6 +325,13 @@ def test_log_retention_expires_if_snapshot_receiver_never_catches_up():
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
 
 
+def test_log_retention_lasts_longer_for_a_large_snapshot(monkeypatch):
+    monkeypatch.setattr("danube_raft.config.settings.SNAPSHOT_LIMIT_BASE_BYTES", 1)
+    node = leader_with_pinned_log(replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
+    node.advance_as_leader(3_000)
+    assert node.pop_sent(local.Purge) == []
+
+
 def test_log_retention_ends_if_receiver_loses_snapshot():
     node = leader_with_pinned_log()
     node.receive_from_peer(3, peer.AppendReply(False, 10, 0, 0, True))

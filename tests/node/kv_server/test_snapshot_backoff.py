@@ -85,6 +85,16 @@ def test_backoff_grows_after_slower_snapshot(node):
     assert advance_until_due(node) == started_at + 1_500 * BACKOFF_FACTOR
 
 
+def test_snapshot_timeout_grows_with_a_large_state(node, monkeypatch):
+    node.commit(*puts(1, 20))
+    monkeypatch.setattr("danube_raft.config.settings.SNAPSHOT_LIMIT_BASE_BYTES", node.machine.state_bytes // 4)
+    advance_until_due(node)
+    node.advance(3 * CONFIG.snapshot_max_ms)
+    assert node.kv.snapshots.report()["snapshots_failed"] == 0
+    node.advance(CONFIG.snapshot_max_ms + 100)
+    assert node.kv.snapshots.report()["snapshots_failed"] == 1
+
+
 @pytest.mark.parametrize("is_under_load", [False, True], ids=["quiet", "under load"])
 def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
     """The maximum backoff follows, so that a snapshot that fails fast, as on a full disk, is not retried constantly."""
