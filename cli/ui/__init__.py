@@ -1,7 +1,8 @@
 """`danube-raft ui`: the web UI, which this command serves to a browser on the same host.
 
     server.py    the loopback HTTP server and its access control
-    api.py       the JSON API, with fields.py, search.py and versions.py
+    api.py       the JSON API, with fields.py, search.py, versions.py and leases.py. Its operations on whole folders
+                 are in folder_delete.py and dump_file.py, with bulk_write.py
     page.html    the markup; page.css is its stylesheet
     page.js      the entry point of the scripts, which are ES modules without a build step
 
@@ -35,7 +36,8 @@ def ui(
 ) -> None:
     """Open the web UI in your browser.
 
-    The web UI shows health checks, nodes, load, keys, changes and locks. The command runs until you press Ctrl-C.
+    The web UI shows health checks, nodes, load, keys, changes, leases and locks. The command runs until you press
+    Ctrl-C.
 
     Prints the URL of the web UI. Until the command exits, any user on this host who has the URL can act with the
     permissions of your access key.

@@ -2,18 +2,16 @@
 
 import {$, callApi, h, paragraph, refreshChildren, setChildren, span, table} from "./dom.js";
 import {
-  ancestorFolders,
   errorMessage,
   formatBytes,
   formatCount,
   formatDuration,
   formatTimestamp,
-  hex,
-  keyLink,
   plural,
   preview,
   renderInlineCode,
 } from "./format.js";
+import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
 
 const EVENTS_MAX = 100,
   ROWS_MAX = 20;
@@ -50,7 +48,7 @@ export async function refreshLoad() {
   const prefix = row =>
     row.prefix.startsWith("(")
       ? span("faint", row.prefix)
-      : h("a", {class: "data", href: `#keys/${hex(row.prefix)}`}, row.prefix);
+      : h("a", {class: "data", href: keysHref(hex(row.prefix))}, row.prefix);
   const card = (title, columns, rows) =>
     h("div", {class: "card"}, h("h2", {}, title), table(columns, rows.slice(0, ROWS_MAX), "No requests."));
   $("window").textContent =
@@ -88,7 +86,7 @@ function waiterList(lock) {
       ),
     ),
     unlistedCount > 0 &&
-      h("a", {href: `#keys/${ancestorFolders(lock.key.id).at(-1)}`}, `${formatCount(unlistedCount)} more`),
+      h("a", {href: keysHref(parentFolder(lock.key.id))}, `${formatCount(unlistedCount)} more`),
     !lock.waiting && span("faint", "no waiters"),
   ];
 }
@@ -102,7 +100,7 @@ export async function refreshLocks() {
         [
           ["Name", "wide", lock => keyLink(lock.key, lock.name)],
           ["Holder", "", lockOwner],
-          ["Lease", "", lock => span("data", lock.lease)],
+          ["Lease", "", lock => leaseLink(lock.lease)],
           ["Queued at", "short", lock => formatTimestamp(lock.created_at_ms)],
           ["Lease expires in", "number", lock => lock.lease && formatDuration(lock.left_ms)],
           ["Waiters", "wide", waiterList],

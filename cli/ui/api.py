@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+import typer
+
 from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
@@ -32,9 +34,13 @@ from ..diagnostics.space import node_quota_bytes
 from ..diagnostics.survey import Survey, SurveyedNode, Surveyor
 from ..diagnostics.top import SortColumn, collect_load
 from ..json_text import parse_json
+from ..migrate.dump_format import Dump
+from ..options import parse_duration_ms
 from ..output import format_key
 from ..restore.plan import is_lock_key
+from . import dump_file, folder_delete
 from .fields import Query, key_field, key_json, parse_number, record_json
+from .leases import list_leases
 from .search import search_page
 from .versions import deleted_keys, list_versions, version_at
 
@@ -57,6 +63,7 @@ MAX_BATCH_EVENTS = 25
 """The most events sent per BATCH_INTERVAL_S. A larger batch is reduced to its latest events and a total count."""
 KEEP_ALIVE_INTERVAL_S = 5.0
 """A stream sends a message at least this often, so that the server notices a closed browser tab."""
+_KEY_EXISTS_MESSAGE = "this key already exists"
 
 
 def _is_json(raw: bytes) -> bool:
@@ -65,6 +72,23 @@ def _is_json(raw: bytes) -> bool:
     except (ValueError, RecursionError):
         return False
     return True
+
+
+def _parse_ttl_ms(text: str) -> int:
+    """The duration in a field, written as on the command line, or 0 if the field is blank."""
+    try:
+        return parse_duration_ms("TTL", text) if text.strip() else 0
+    except typer.BadParameter as error:
+        raise InvalidArgument(error.message) from None
+
+
+def _parse_upload(fields: Query) -> Dump:
+    """The dump in the base64 field `file`. Errors refer to it by the field `name`."""
+    try:
+        content = base64.b64decode(fields.get("file", ""), validate=True)
+    except ValueError:
+        raise InvalidArgument("the field `file` is not valid base64") from None
+    return dump_file.parse_file(content, fields.get("name", "the file"))
 
 
 def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
@@ -108,12 +132,17 @@ class UiApi:
         self.read_handlers: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
             "me": self.whoami, "search": self.search, "history": self.history, "version": self.version,
-            "deleted": self.deleted,
+            "deleted": self.deleted, "leases": self.leases, "export": self.export_folder,
+            "preview_delete": self.preview_delete,
         }  # fmt: skip
         self.write_handlers: dict[str, Callable[[Query], Any]] = {
             "put": self.put,
             "delete": self.delete,
             "restore": self.restore,
+            "delete_folder": self.delete_folder,
+            "undo_delete": self.undo_delete,
+            "preview_import": self.preview_import,
+            "import": self.import_file,
         }
         self._store = store
         self._endpoints = endpoints
@@ -215,26 +244,71 @@ class UiApi:
         waiters = [record for record in queue if record.key != lock.holder.key]
         return [record_json(record, MAX_PREVIEW_BYTES // 10) for record in waiters[:MAX_LISTED_WAITERS]]
 
+    def leases(self, query: Query) -> dict[str, Any]:
+        """A page of leases, or a single lease, with their keys."""
+        return list_leases(self._store, query)
+
+    # ---------------------------------------------------------------- whole folders
+
+    def _folder_permissions(self, prefix: bytes) -> dict[str, Any]:
+        """Which writes the user may start from this folder, and the size limit of an import."""
+        find_missing = self._load_caller().permissions.find_missing
+        write_prefix = permissions.RequiredPermission(permissions.WRITE, to_key(prefix), is_prefix=True)
+        return {
+            "may_delete": bool(prefix) and find_missing((write_prefix,)) is None,
+            "may_import": find_missing(permissions.ANY_WRITER) is None,
+            "max_file_bytes": dump_file.MAX_FILE_BYTES,
+        }
+
+    def preview_delete(self, query: Query) -> dict[str, Any]:
+        """What deleting the keys below `prefix` would do, and the revision to confirm."""
+        return folder_delete.preview_delete(self._store, key_field(query, "prefix"))
+
+    def delete_folder(self, fields: Query) -> dict[str, Any]:
+        """Delete the keys below `prefix`, unless one is newer than the previewed `revision`."""
+        revision = parse_number(fields.get("revision", ""))
+        return folder_delete.delete_folder(self._store, key_field(fields, "prefix"), revision)
+
+    def undo_delete(self, fields: Query) -> dict[str, Any]:
+        """Restore the keys below `prefix` that were deleted at `revision`."""
+        revision = parse_number(fields.get("revision", ""))
+        return folder_delete.undo_delete(self._store, key_field(fields, "prefix"), revision)
+
+    def export_folder(self, query: Query) -> dict[str, Any]:
+        """The dump of the keys below `prefix`."""
+        return dump_file.export_folder(self._store, key_field(query, "prefix"))
+
+    def preview_import(self, fields: Query) -> dict[str, Any]:
+        """What importing `file` would do, and the revision to confirm."""
+        dump, prefix = _parse_upload(fields), key_field(fields, "prefix")
+        return dump_file.preview_import(self._store, self._load_caller().permissions, dump, prefix)
+
+    def import_file(self, fields: Query) -> dict[str, Any]:
+        """Import `file`, without overwriting keys that are newer than the previewed `revision`."""
+        dump, revision = _parse_upload(fields), parse_number(fields.get("revision", ""))
+        return dump_file.import_dump(self._store, self._load_caller().permissions, dump, revision)
+
     # ---------------------------------------------------------------- keys
 
     def folder(self, query: Query) -> dict[str, Any]:
         """The next page of keys and folders below `prefix`, from `start`. Folder names end with a slash."""
         prefix = key_field(query, "prefix")
         paths = self._granted_paths(prefix)
+        folder_fields = {"prefix": key_json(prefix), **self._folder_permissions(prefix)}
         if paths is not None:
             readable_prefixes = set(map(key_bytes, self._readable_prefixes(prefix)))
             entries = [
                 {**key_json(path), "keys": self._store.count(to_key(path)) if path in readable_prefixes else None}
                 for path in paths
             ]
-            return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
+            return {**folder_fields, "entries": entries, "next": None, "keys": None}
         start_key: bytes | None = max(prefix, key_field(query, "start"))
         entries = []
         while start_key is not None and len(entries) < PAGE_ENTRIES:
             page, start_key = self._read_entries(prefix, start_key, PAGE_ENTRIES - len(entries))
             entries += page
         return {
-            "prefix": key_json(prefix),
+            **folder_fields,
             "entries": entries,
             "next": start_key and start_key.hex(),
             "keys": self._store.count(to_key(prefix)),
@@ -304,7 +378,7 @@ class UiApi:
         """Write a key if its mod_revision still equals `revision` (0: the key must not exist). The key keeps its lease.
 
         Unless `force` is set, a new key or a key that holds JSON accepts only valid JSON, because a typo would break
-        clients that parse the value.
+        clients that parse the value. A new key expires after the duration `ttl`, if that is set.
         """
         key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
         try:
@@ -316,11 +390,17 @@ class UiApi:
             )
         except ValueError:
             raise InvalidArgument(f"the value is not valid {fields.get('encoding', 'text')}") from None
+        ttl_ms = _parse_ttl_ms(fields.get("ttl", ""))
+        if ttl_ms and revision:
+            raise InvalidArgument("only a new key can get a TTL")
         old_record = self._store.get(key)
         if not fields.get("force") and (old_record is None or _is_json(old_record.raw or b"")) and not _is_json(raw):
             return {"is_no_json": True}
-        step = Key(key).put(raw, keep_lease=old_record is not None and old_record.lease != 0)
-        self._write_if_unchanged(key, revision, step)
+        if not ttl_ms:
+            step = Key(key).put(raw, keep_lease=old_record is not None and old_record.lease != 0)
+            self._write_if_unchanged(key, revision, step)
+        elif not self._store.compare_and_swap(key, None, raw, ttl_ms=ttl_ms):
+            raise DanubeRaftError(_KEY_EXISTS_MESSAGE)
         return {}
 
     def delete(self, fields: Query) -> dict[str, Any]:
@@ -362,7 +442,7 @@ class UiApi:
                 "another client has changed this key in the meantime, so nothing was written: copy any edits, then "
                 "reload the key"
                 if revision
-                else "this key already exists"
+                else _KEY_EXISTS_MESSAGE
             )
 
     def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:

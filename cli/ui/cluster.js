@@ -1,7 +1,8 @@
 // The header, the banners and the Cluster view.
 
 import {$, callApi, h, refreshChildren, setChildren, span, svg, table} from "./dom.js";
-import {currentRoute, formatBytes, formatCount, formatDuration, plural, renderInlineCode} from "./format.js";
+import {formatBytes, formatCount, formatDuration, plural, renderInlineCode} from "./format.js";
+import {currentRoute} from "./route.js";
 
 const SPAN_MS = 600000;
 

@@ -1,20 +1,20 @@
 // The editor for a value.
 //
-// The text is in an ordinary textarea, so undo, search, input methods and screen readers work. For JSON, the textarea's
-// text is transparent, and only the visible lines are painted in colour behind it, so highlighting does not slow down
-// with the size of the value.
+// The text is in an ordinary textarea, so undo, search, input methods and screen readers work. For JSON and YAML, the
+// textarea's text is transparent, and only the visible lines are painted in colour behind it, so a large value does not
+// add elements.
 
 import {binaryView, decodeBase64} from "./binary.js";
 import {h, paragraph, setChildren, span, switcher} from "./dom.js";
 import {formatJson, isJson, mergeJson, mergeText, tokenize} from "./layout.js";
+import {INITIAL_STATE, isYaml, scanYamlLine} from "./yaml.js";
 
 const LINE_PX = 20,
   HIGHLIGHT_CHARACTERS_MAX = 5000;
 // A textarea lays out all its lines, so JSON with more lines than this is formatted densely to keep typing responsive.
 const EXPANDED_LINES_MAX = 5000;
 
-function highlight(line) {
-  if (line.length > HIGHLIGHT_CHARACTERS_MAX) return line;
+function highlightJson(line) {
   const {tokens, gaps} = tokenize(line);
   const kind = (token, index) =>
     token[0] === '"'
@@ -29,29 +29,43 @@ function highlight(line) {
   return [tokens.map((token, index) => [gaps[index], span(kind(token, index), token)]), gaps.at(-1)];
 }
 
-function textBox(text, {isHighlighted, readonly, oninput}) {
+// A highlighter takes all lines, and returns a function that renders the line with a given index.
+const jsonHighlighter = lines => index => highlightJson(lines[index]);
+
+// A line of YAML depends on the lines above it. Each of them is scanned once, when a line below it becomes visible.
+function yamlHighlighter(lines) {
+  const states = [INITIAL_STATE];
+  return index => {
+    while (states.length <= index) states.push(scanYamlLine(lines[states.length - 1], states.at(-1)).state);
+    return scanYamlLine(lines[index], states[index]).tokens.map(([className, text]) => span(className, text));
+  };
+}
+const HIGHLIGHTERS = {Formatted: jsonHighlighter, YAML: yamlHighlighter};
+
+function textBox(text, {highlighter, readonly, oninput}) {
   const area = h("textarea", {
     "aria-label": "Value",
     readonly,
-    wrap: isHighlighted ? "off" : "soft",
+    wrap: highlighter ? "off" : "soft",
     autocapitalize: "off",
     spellcheck: "false",
   });
   area.value = text;
   area.setSelectionRange(0, 0);
   area.addEventListener("input", oninput);
-  if (!isHighlighted) return {area, element: h("div", {class: "code editor"}, area)};
+  if (!highlighter) return {area, element: h("div", {class: "code editor"}, area)};
   const highlightLayer = h("div", {class: "painted", "aria-hidden": "true"}),
     gutter = h("div", {class: "gutter", "aria-hidden": "true"});
-  const element = h("div", {class: "code editor json"}, highlightLayer, gutter, area);
-  let lines = area.value.split("\n");
+  const element = h("div", {class: "code editor highlighted"}, highlightLayer, gutter, area);
+  let lines = area.value.split("\n"),
+    highlight = highlighter(lines);
   element.style.setProperty("--gutter", `${String(lines.length).length + 3}ch`);
   const render = () => {
     const first = Math.max(0, Math.floor(area.scrollTop / LINE_PX)),
       displayed = lines.slice(first, first + Math.ceil(area.clientHeight / LINE_PX) + 1);
     setChildren(
       highlightLayer,
-      displayed.map(line => [highlight(line), "\n"]),
+      displayed.map((line, index) => [line.length > HIGHLIGHT_CHARACTERS_MAX ? line : highlight(first + index), "\n"]),
     );
     gutter.textContent = displayed.map((_, index) => first + index + 1).join("\n");
     highlightLayer.style.translate = `${-area.scrollLeft}px ${first * LINE_PX - area.scrollTop}px`;
@@ -59,6 +73,7 @@ function textBox(text, {isHighlighted, readonly, oninput}) {
   };
   area.addEventListener("input", () => {
     lines = area.value.split("\n");
+    highlight = highlighter(lines);
     render();
   });
   area.onscroll = render;
@@ -88,9 +103,15 @@ function moveTo(area, {characters, line, scrollTop}) {
   area.scrollTop = area.wrap === "off" ? lineAt(text, caret) * LINE_PX - pixelsAbove : scrollTop;
 }
 
+function viewNames({text, encoding}, keyName) {
+  if (encoding === "base64") return ["Hex", "Base64"];
+  if (isJson(text)) return ["Formatted", "Raw"];
+  return isYaml(text, keyName) ? ["YAML", "Text"] : ["Text"];
+}
+
 // `value` is {text, encoding} from the server. `content()` returns the text to save, in the same encoding.
-export function valueEditor(value, {readonly, oninput}) {
-  const views = value.encoding === "base64" ? ["Hex", "Base64"] : isJson(value.text) ? ["Formatted", "Raw"] : ["Text"];
+export function valueEditor(value, {keyName, readonly, oninput}) {
+  const views = viewNames(value, keyName);
   const element = h("div", {class: "pane"});
   // `baseText` is the content when the current view was opened, and `displayed` is the text that the view displayed for
   // it.
@@ -112,7 +133,7 @@ export function valueEditor(value, {readonly, oninput}) {
     }
     const isFormatted = view === "Formatted" && isJson(baseText);
     const box = textBox(isFormatted ? formatJson(baseText, EXPANDED_LINES_MAX) : baseText, {
-      isHighlighted: view === "Formatted",
+      highlighter: HIGHLIGHTERS[view],
       readonly,
       oninput,
     });

@@ -1,6 +1,6 @@
-// Display formats for numbers, times, keys and links, and parsing of the URL fragment.
+// Display formats for numbers, times, messages and values.
 
-import {$, h, paragraph, span} from "./dom.js";
+import {h, paragraph, span} from "./dom.js";
 
 export const formatCount = number => number.toLocaleString("en", {maximumFractionDigits: number < 10 ? 1 : 0});
 export const plural = (number, noun) => `${formatCount(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -27,25 +27,8 @@ export const formatTimestamp = ms => (ms ? new Date(ms).toLocaleString("sv") : "
 // Renders text between backticks as code.
 export const renderInlineCode = text => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 export const errorMessage = error => paragraph("problem", renderInlineCode(error.message));
-export const hex = text => [...new TextEncoder().encode(text)].map(byte => byte.toString(16).padStart(2, "0")).join("");
-export const unhex = id => new TextDecoder().decode(Uint8Array.from(id.match(/../g) ?? [], pair => parseInt(pair, 16)));
 export const preview = value => [
   value.encoding === "base64" && span("faint", "base64 "),
   span("data", value.text),
   value.is_cut && span("faint", `… (${formatBytes(value.bytes)})`),
 ];
-
-// The ids of the folders above a key, from the top. A leading slash is not a separator.
-export function ancestorFolders(id) {
-  const folders = [""];
-  for (let end = 4; end <= id.length; end += 2) if (id.slice(end - 2, end) === "2f") folders.push(id.slice(0, end));
-  return folders;
-}
-export const keyLink = (key, text = key.text) =>
-  h("a", {class: "data", href: `#keys/${ancestorFolders(key.id).at(-1)}/${key.id}`}, text);
-
-// Parses #view/folder/key. Folder and key are hex-encoded, so the back button and bookmarks work for any key.
-export function currentRoute() {
-  const [view, folder = "", key = ""] = location.hash.slice(1).split("/");
-  return {view: $(`view-${view}`) ? view : "cluster", folder, key};
-}

@@ -4,7 +4,9 @@
 // user returns to is reloaded up to its previous length and position.
 
 import {$, button, callApi, h, setChildren, span} from "./dom.js";
-import {ancestorFolders, currentRoute, formatCount, plural, renderInlineCode, unhex} from "./format.js";
+import {folderActions} from "./folder.js";
+import {formatCount, plural, renderInlineCode} from "./format.js";
+import {ancestorFolders, currentRoute, keysHref, parentFolder, unhex} from "./route.js";
 
 const MATCHES_PER_STEP = 100;
 const savedPositions = new Map();
@@ -23,7 +25,7 @@ export function markDeleted(id, isDeleted) {
 }
 
 function entryElement(folder, entry) {
-  const parentPath = unhex(ancestorFolders(folder).at(-1)),
+  const parentPath = unhex(parentFolder(folder)),
     isKey = entry.keys == null;
   const name =
     entry.text.length > parentPath.length && entry.text.startsWith(parentPath)
@@ -34,7 +36,7 @@ function entryElement(folder, entry) {
     {},
     h(
       "a",
-      {class: "data", href: isKey ? `#keys/${folder}/${entry.id}` : `#keys/${entry.id}`, "data-key": isKey && entry.id},
+      {class: "data", href: isKey ? keysHref(folder, entry.id) : keysHref(entry.id), "data-key": isKey && entry.id},
       name,
     ),
     span("faint short", entry.revision ? "deleted" : !isKey && plural(entry.keys, "key")),
@@ -65,6 +67,7 @@ async function loadPages(list, targetLength) {
   try {
     while (list.next !== null && list.element.children.length < targetLength) {
       const page = await callApi(list.source, {prefix_id: list.folder, text: list.text, start_id: list.next}, {signal});
+      if (list.source === "folder" && !list.next) setChildren($("folder-actions"), folderActions(list.folder, page));
       list.element.append(...page.entries.map(entry => entryElement(list.folder, entry)));
       list.next = page.next ?? null;
       list.scanned += page.scanned ?? 0;
@@ -78,6 +81,8 @@ async function loadPages(list, targetLength) {
   list.more.hidden = list.next === null;
   markOpenKey();
 }
+
+export const reloadList = () => showList(currentList.folder, {reload: true});
 
 export async function showList(folder, {reload = false} = {}) {
   if (currentList?.folder === folder && !reload) return;
@@ -111,13 +116,14 @@ export async function showList(folder, {reload = false} = {}) {
     folders.map((each, depth) => [
       h(
         "a",
-        {href: `#keys/${each}`, class: depth ? "data" : null},
+        {href: keysHref(each), class: depth ? "data" : null},
         depth ? unhex(each.slice(folders[depth - 1].length)) : "All keys",
       ),
       " ",
     ]),
     span("data", unhex(folder.slice(folders.at(-1).length))),
   );
+  setChildren($("folder-actions"));
   setChildren($("entries"), list.element, list.more);
   const [length, top] = savedPositions.get(list.name) ?? [0, 0];
   await loadPages(list, Math.max(step, length));

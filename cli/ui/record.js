@@ -3,22 +3,13 @@
 // Every write is conditional on the revision that is displayed. Every action that would replace an edited value calls
 // `confirmDiscard` first.
 
+import {copyButton} from "./clipboard.js";
 import {$, button, callApi, h, paragraph, setChildren, span, switcher} from "./dom.js";
 import {valueEditor} from "./editor.js";
-import {
-  ancestorFolders,
-  currentRoute,
-  errorMessage,
-  formatBytes,
-  formatCount,
-  formatDuration,
-  formatTimestamp,
-  hex,
-  plural,
-  unhex,
-} from "./format.js";
+import {errorMessage, formatBytes, formatCount, formatDuration, formatTimestamp, plural} from "./format.js";
 import {historyView} from "./history.js";
 import {markDeleted, showList} from "./list.js";
+import {currentRoute, hex, keysHref, leaseLink, parentFolder, unhex} from "./route.js";
 
 // `id` is a key's id, "new" for a key that has no name yet, or "" if no key is open.
 let openCard = {id: null};
@@ -39,7 +30,7 @@ function recordDetails({record, lease}) {
       paragraph(
         "",
         "Expires with lease ",
-        span("data", record.lease),
+        leaseLink(record.lease),
         lease &&
           ` in ${formatDuration(lease.left_ms)} (TTL ${formatDuration(lease.ttl_ms)}) unless the lease is renewed. ` +
             `The lease has ${plural(lease.keys, "key")}.`,
@@ -68,11 +59,12 @@ async function write(operation, change, outcome) {
     }
     const isListed = markDeleted(change.key_id, operation === "delete");
     if (openCard !== card) return;
-    await showKey(change.key_id, {put: "Saved.", delete: "Deleted.", restore: "Restored."}[operation]);
+    const successText = {put: "Saved.", delete: "Deleted.", restore: "Restored."}[operation];
+    await showKey(change.key_id, {successText});
     $("record").inert = false;
     if (position && openCard.id === change.key_id) openCard.editor?.moveTo(position);
     if (currentRoute().view !== "keys") return;
-    if (card.id === "new") location.replace(`#keys/${ancestorFolders(change.key_id).at(-1)}/${change.key_id}`);
+    if (card.id === "new") location.replace(keysHref(parentFolder(change.key_id), change.key_id));
     if (!isListed && !card.exists) showList(currentRoute().folder, {reload: true});
   } catch (error) {
     setChildren(outcome, errorMessage(error));
@@ -83,21 +75,41 @@ async function write(operation, change, outcome) {
   }
 }
 
-function valuePane(card, {key, record, may_write}, nameInput, outcome) {
+function newKeyForm() {
+  const input = attributes => h("input", {autocapitalize: "off", spellcheck: "false", ...attributes});
+  const name = input({value: unhex(currentRoute().folder) || "/"}),
+    ttl = input({placeholder: "none, 30s, 5m"});
+  return {name, ttl, element: h("div", {class: "new-key"}, h("label", {}, "Key", name), h("label", {}, "TTL", ttl))};
+}
+
+function cancelNewKey() {
+  if (!confirmDiscard()) return;
+  showKey("");
+  location.replace(keysHref(currentRoute().folder));
+  $("new-key").focus();
+}
+
+// A key that is not valid UTF-8 is copied as it is displayed, with escapes.
+const keyAsText = key => (hex(unhex(key.id)) === key.id ? unhex(key.id) : key.text);
+
+// `form` has the fields of a new key, and is null for an existing key.
+function valuePane(card, {key, record, may_write}, form, outcome) {
   const value = record?.value ?? {text: "", encoding: "text"},
     unsavedLabel = span("warning");
   const editor = (card.editor = valueEditor(value, {
+    keyName: key?.text ?? "",
     readonly: !may_write,
     oninput: () => {
       unsavedLabel.textContent = editor.hasEdits() ? "Unsaved edits" : "";
       setChildren(outcome);
     },
   }));
-  const target = () => ({key_id: key?.id ?? hex(nameInput.value), revision: String(record?.mod_revision ?? 0)});
+  const target = () => ({key_id: key?.id ?? hex(form.name.value), revision: String(record?.mod_revision ?? 0)});
   card.save = (force = "") => {
-    const text = editor.content();
+    const text = editor.content(),
+      ttl = form?.ttl.value ?? "";
     if (!record || text !== value.text)
-      return write("put", {...target(), value: text, encoding: value.encoding, force}, outcome);
+      return write("put", {...target(), value: text, encoding: value.encoding, ttl, force}, outcome);
     setChildren(
       outcome,
       paragraph(
@@ -115,6 +127,7 @@ function valuePane(card, {key, record, may_write}, nameInput, outcome) {
     event.preventDefault();
     card.save();
   };
+  if (form) form.element.onkeydown = onkeydown;
   const element = h(
     "div",
     {class: "pane", onkeydown},
@@ -126,7 +139,15 @@ function valuePane(card, {key, record, may_write}, nameInput, outcome) {
         ? button("Save", () => card.save(), {class: "first"})
         : span("faint", "You have no write permission for this key."),
       may_write && record && button("Delete", remove),
+      form && button("Cancel", cancelNewKey),
       unsavedLabel,
+      record &&
+        h(
+          "div",
+          {class: "bar end"},
+          copyButton("Copy key", () => keyAsText(key)),
+          copyButton(value.encoding === "base64" ? "Copy base64" : "Copy value", editor.content),
+        ),
     ),
   );
   return {element, formats: h("div", {}, editor.switcher)};
@@ -135,16 +156,9 @@ function valuePane(card, {key, record, may_write}, nameInput, outcome) {
 function showCard(card, keyInfo, successText) {
   const {key, record} = keyInfo,
     outcome = h("div", {role: "alert"}, successText && paragraph("ok", successText));
-  const nameInput =
-    !key &&
-    h("input", {
-      "aria-label": "Key",
-      value: unhex(currentRoute().folder) || "/",
-      autocapitalize: "off",
-      spellcheck: "false",
-    });
+  const form = key ? null : newKeyForm();
   Object.assign(card, {name: key?.text ?? "the new key", exists: Boolean(record)});
-  const value = valuePane(card, keyInfo, nameInput, outcome),
+  const value = valuePane(card, keyInfo, form, outcome),
     historyPane = h("div", {class: "pane", hidden: true});
   const restore = (version, revision) =>
     confirmDiscard() &&
@@ -166,7 +180,7 @@ function showCard(card, keyInfo, successText) {
   setChildren(
     $("record"),
     heading,
-    nameInput,
+    form?.element,
     key && recordDetails(keyInfo),
     h(
       "div",
@@ -180,11 +194,16 @@ function showCard(card, keyInfo, successText) {
     historyPane,
   );
   if (key && !record) tabs.lastChild.click();
-  (nameInput || heading).focus();
+  if (card.takesFocus) (form?.name ?? heading).focus();
 }
 
-export async function showKey(id, successText = "") {
-  const card = (openCard = {id});
+// Unsaved edits stay. Saving them fails if the key has changed.
+export function reloadUneditedKey() {
+  if (openCard.id !== "new" && !hasEdits()) showKey(openCard.id, {takesFocus: false});
+}
+
+export async function showKey(id, {successText = "", takesFocus = true} = {}) {
+  const card = (openCard = {id, takesFocus});
   $("view-keys").classList.toggle("open", id !== "");
   setChildren($("record"), paragraph("faint", id ? "Loading…" : "Select a key."));
   if (!id) return;

@@ -25,9 +25,13 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES
 
 from .api import UiApi
+from .dump_file import FILE_TOO_LARGE_MESSAGE, MAX_FILE_BYTES
 
 BODY_MAX_BYTES = 8 * GUARANTEED_FRAME_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
+UPLOAD_BODY_MAX_BYTES = MAX_FILE_BYTES * 3 // 2
+"""Base64 expands a file by a third."""
+_UPLOAD_ENDPOINTS = ("preview_import", "import")
 IDLE_TIMEOUT_S = 30
 _LOOPBACK_HOST_PATTERN = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
 CONTENT_SECURITY_POLICY = (
@@ -116,18 +120,20 @@ class _RequestHandler(BaseHTTPRequestHandler):
         route = self._route()
         if route is None:
             return
+        name, _ = route
+        max_bytes, too_large_message = (
+            (UPLOAD_BODY_MAX_BYTES, FILE_TOO_LARGE_MESSAGE)
+            if name in _UPLOAD_ENDPOINTS
+            else (BODY_MAX_BYTES, "the value is too large: the request size limit is 1.5 MiB")
+        )
         content_length = self.headers.get("Content-Length", "")
         if self.headers.get_content_type() != "application/json" or not (
             content_length.isascii() and content_length.isdigit()
         ):
             self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"})
-        elif len(content_length) > 10 or int(content_length) > BODY_MAX_BYTES:
-            self._send_json(
-                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-                {"error": "the value is too large: the request size limit is 1.5 MiB"},
-            )
+        elif len(content_length) > 10 or int(content_length) > max_bytes:
+            self._send_json(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, {"error": too_large_message})
         else:
-            name, _ = route
             self._dispatch(self.server.api.write_handlers.get(name), self.rfile.read(int(content_length)))
 
     def _dispatch(self, handler: Any, payload: dict[str, str] | bytes) -> None:

@@ -17,6 +17,7 @@ from real_node import embedded_node
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi
+from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -26,6 +27,22 @@ SERVICES = [
     for n in range(4_267)
 ]
 LARGE_JSON = json.dumps({"id": 12345678901234567890, "services": SERVICES}, separators=(",", ":")).encode()
+MARKUP = "<img src=x onerror=alert(1)>"
+YAML = f"""# The public gateway
+name: gateway
+replicas: 3  # one per zone
+tls: true
+labels: {{tier: edge, "zone": 'eu-1'}}
+routes:
+  - path: https://example.org/#top
+    script: |
+      echo not: a key # nor a comment
+
+      exit 0
+    timeout: 2.5
+banner: "{MARKUP}
+  continued: here"
+"""
 
 pytestmark = [
     pytest.mark.process,
@@ -100,8 +117,8 @@ def save(page):
     expect(page.get_by_role("alert")).to_have_text("Saved.")
 
 
-def check_layouts(page, name):
-    """The view fits a wide light window and a narrow dark one without scrolling the document."""
+def check_layouts(page, name, may_scroll=False):
+    """The view fits wide and narrow windows. With `may_scroll`, the document may scroll vertically."""
     overflow = """async () => {
       for (const _ of [1, 2]) await new Promise(requestAnimationFrame);
       return [document.documentElement.scrollWidth - innerWidth, document.documentElement.scrollHeight - innerHeight];
@@ -109,7 +126,9 @@ def check_layouts(page, name):
     for suffix, size, scheme in (("-narrow", NARROW, "dark"), ("-dark", WIDE, "dark"), ("", WIDE, "light")):
         page.set_viewport_size(size)
         page.emulate_media(color_scheme=scheme)
-        assert page.evaluate(overflow) == [0, 0]
+        excess_width, excess_height = page.evaluate(overflow)
+        assert excess_width == 0
+        assert excess_height == 0 or may_scroll
         if directory := os.environ.get("UI_SCREENSHOTS"):
             page.screenshot(path=Path(directory) / f"{name}{suffix}.png")
 
@@ -310,3 +329,196 @@ def test_key_can_be_created_and_deleted(page, store):
     click(page, "Delete")
     expect(page.locator("#entries li")).to_have_text(["greetingdeleted"])
     assert store.get("/fresh/greeting") is None
+
+
+def test_new_key_takes_ttl_and_can_be_cancelled(page, store):
+    visit(page, "/expiring/")
+    click(page, "New key")
+    editor(page).fill("1")
+    page.once("dialog", lambda dialog: dialog.accept())
+    click(page, "Cancel")
+    expect(page.locator("#record")).to_have_text("Select a key.")
+    expect(page.get_by_role("button", name="New key")).to_be_focused()
+    page.wait_for_url("**/#keys?prefix=/expiring/")
+
+    page.keyboard.press("Enter")
+    page.get_by_role("textbox", name="Key", exact=True).fill("/expiring/session")
+    editor(page).fill('{"user": "ada"}')
+    page.get_by_label("TTL").fill("soon")
+    page.keyboard.press("Control+s")
+    expect(page.get_by_role("alert")).to_contain_text("expected a positive duration")
+    check_layouts(page, "new-key")
+    page.get_by_label("TTL").fill("90m")
+    save(page)
+    expect(page.locator("#record")).to_contain_text("(TTL 90 min)")
+    assert store.keys("/expiring/") == ["/expiring/session"]
+
+
+def test_deleted_folder_is_counted_first_and_undone(page, store):
+    store.put_many({f"/tenants/{name}": b"1" for name in ("acme/plan", "acme/quota", "globex/plan", MARKUP)})
+    store.put_with_ttl("/tenants/acme/session", b"1", 3_600_000)
+    visit(page, "/tenants/", "acme/plan")
+    dialog, notices = page.get_by_role("dialog", name="Delete folder"), page.get_by_role("log")
+    page.get_by_role("button", name="Delete folder").press("Enter")
+    expect(dialog).to_contain_text("This deletes 5 keys with the prefix /tenants/")
+    expect(dialog.get_by_role("button", name="Cancel")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("button", name="Delete folder")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(dialog).to_contain_text("1 key: attached to a lease or a TTL")
+    check_layouts(page, "delete-preview")
+
+    store.put("/tenants/initech/plan", b"1")
+    click(page, "Delete 5 keys")
+    expect(dialog).to_contain_text("Nothing was deleted")
+    assert store.count("/tenants/") == 6
+    click(page, "Delete 6 keys")
+    expect(notices).to_contain_text("Deleted 6 keys in /tenants/.")
+    expect(page.locator("#listed")).to_have_text("0 keys")
+    expect(page.locator("#record")).to_contain_text("This key does not exist.")
+    check_layouts(page, "delete-done")
+
+    store.put("/tenants/acme/quota", b"2")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(notices).to_contain_text("Restored 4 of 6 keys")
+    expect(notices.locator("summary")).to_contain_text(["another client has written", "had a TTL"])
+    expect(editor(page)).to_have_value("1")
+    notices.locator("summary").first.click()
+    check_layouts(page, "undo-done")
+    assert [record.raw for record in store.get_prefix("/tenants/acme/")] == [b"1", b"2"]
+    assert page.locator("img").count() == 0
+
+
+def test_exported_folder_is_imported_after_preview(page, store, tmp_path):
+    values = {b"/flags/beta": b'{"enabled": false}', b"/flags/motd": b"hello\r\n", b"/flags/\xff": b"\0\xfe"}
+    store.put_many(values)
+    store.put_with_ttl("/flags/canary", b"1", 3_600_000)
+    visit(page, "/flags/")
+    with page.expect_download() as download:
+        click(page, "Export")
+    file = tmp_path / download.value.suggested_filename
+    download.value.save_as(file)
+    expect(page.get_by_role("log")).to_contain_text("Exported 4 keys to flags.json.")
+    click(page, "Dismiss")
+    store.put("/flags/beta", MARKUP.encode())
+    store.delete(b"/flags/\xff")
+
+    def choose(path):
+        with page.expect_file_chooser() as chooser:
+            click(page, "Import")
+        chooser.value.set_files(path)
+
+    dialog, invalid_file = page.get_by_role("dialog"), tmp_path / "invalid.json"
+    for size, cause in ((0, "invalid.json is empty"), (MAX_FILE_BYTES + 1, "limit of 32 MiB")):
+        with invalid_file.open("wb") as content:
+            content.truncate(size)
+        choose(invalid_file)
+        expect(dialog.get_by_role("alert")).to_contain_text(cause)
+        click(page, "Close")
+    choose(file)
+    expect(dialog.locator("tbody td")).to_have_text(["/flags/beta", MARKUP, '{"enabled": false}'])
+    check_layouts(page, "import-preview")
+    click(page, "Import 2 keys")
+    expect(page.get_by_role("log")).to_contain_text("Imported flags.json: 1 new, 1 overwritten, 1 unchanged.")
+    expect(page.locator("#listed")).to_have_text("4 keys")
+    check_layouts(page, "import-done")
+    assert {key: store.get(key).raw for key in values} == values
+
+
+def test_leases_are_listed_with_links_to_their_keys(page, store):
+    small, large, _ = (store.lease_grant(ttl_ms) for ttl_ms in (900_000, 3_600_000, 1_800_000))
+    store.put_many({"/brokers/b1/address": b"1", f"/brokers/b1/{MARKUP}": b"1"}, lease=small)
+    store.put_many({f"/workers/{number:02}": b"1" for number in range(12)}, lease=large)
+    page.get_by_role("link", name="Leases").click()
+    expect(page.get_by_role("row").filter(has_text="/brokers/b1/address")).to_contain_text(MARKUP)
+    check_layouts(page, "leases", may_scroll=True)
+    page.get_by_role("link", name="Show 12 keys").click()
+    page.get_by_role("link", name="/workers/11").click()
+    page.locator("#record").get_by_role("link", name=str(large)).click()
+    expect(page.get_by_label("Lease ID")).to_have_value(str(large))
+    expect(page.locator("#leases tbody tr")).to_have_count(1)
+    store.lease_revoke(large)
+    page.get_by_label("Lease ID").press("Enter")
+    expect(page.locator("#leases")).to_contain_text("has expired")
+
+
+@pytest.mark.parametrize("has_clipboard_api", [True, False], ids=["secure-context", "plain-http"])
+def test_copy_buttons_copy_stored_text(page, store, has_clipboard_api):
+    store.put("/copy/grüße", b'{"a":1}\r\n')
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    visit(page, "/copy/", "grüße")
+    page.clock.install(time=0)
+    page.clock.pause_at(3_600)
+    page.evaluate("() => { window.clipboard = navigator.clipboard; }")
+    if not has_clipboard_api:
+        page.evaluate("() => delete Navigator.prototype.clipboard")
+    for label, text in (("Copy key", "/copy/grüße"), ("Copy value", '{"a":1}\r\n')):
+        click(page, label)
+        expect(page.get_by_role("button", name="Copied")).to_have_count(1)
+        assert page.evaluate("() => clipboard.readText()") == text
+        page.clock.run_for(5_000)
+        expect(page.get_by_role("button", name=label)).to_be_focused()
+
+
+def test_yaml_is_highlighted_and_saved_unchanged(page, store):
+    stored = YAML.replace("\n", "\r\n")
+    store.put("/deploy/gateway", stored.encode())
+    visit(page, "/deploy/", "gateway")
+    names = ["name", "replicas", "tls", "labels", "tier", '"zone"', "routes", "path", "script", "timeout", "banner"]
+    expect(page.locator(".painted .t-name")).to_have_text(names)
+    expect(page.locator(".painted .t-number")).to_have_text(["3", "2.5"])
+    expect(page.locator(".painted .t-comment")).to_have_text(["# The public gateway", "# one per zone"])
+    assert page.locator(".painted").text_content() == YAML + "\n"
+    assert page.locator("img").count() == 0
+    check_layouts(page, "yaml")
+    retype(page, "3", "5")
+    expect(page.locator(".painted .t-number")).to_have_text(["5", "2.5"])
+    save(page)
+    assert store.get("/deploy/gateway").raw.decode() == stored.replace("3", "5")
+
+
+def test_yaml_tokens_add_up_to_random_and_repetitive_text(page):
+    rng, fragments = random.Random(1), [*"-?:,[]{}#&*!|>'\"\\ \t\n\n1a.e😀\u2028", ": ", "- ", "---", "''"]
+    texts = ["".join(rng.choices(fragments, k=rng.randint(0, 40))) for _ in range(2_000)]
+    # Scanning one of these lines in quadratic time would exceed the timeout of the test.
+    long_lines = [["a", " "], ["", "1"], ["", "'"], ['"', "\\"], ["", "["], ["", "- "], ["", "a:"], ["", "a: "]]
+    changed_texts = """async ([texts, longLines]) => {
+      const {INITIAL_STATE, isYaml, scanYamlLine} = await import("./yaml.js");
+      texts.push(...longLines.map(([start, unit]) => start + unit.repeat(6e5 / unit.length) + "x"));
+      return texts.filter(text => {
+        isYaml(text, "");
+        let state = INITIAL_STATE, tokens;
+        return text.split("\\n").some(line => {
+          ({tokens, state} = scanYamlLine(line, state));
+          return tokens.map(token => token[1]).join("") !== line;
+        });
+      });
+    }"""
+    assert page.evaluate(changed_texts, [texts, long_lines]) == []
+    detect = "async cases => { const {isYaml} = await import('./yaml.js'); return cases.map(c => isYaml(...c)); }"
+    cases = [["a: 1", "/a.yml"], ["---\na", ""], ["a:\n  - 1", ""], ["Error: no\nsuch file", ""], ["a=1\nb=2", ""]]
+    assert page.evaluate(detect, cases) == [True, True, True, False, False]
+
+
+def test_links_are_readable_and_old_links_redirect(page, store):
+    store.put("/links/a b&c", b"1")
+    visit(page, "/links/", "a b&c")
+    base, _, fragment = page.url.partition("#")
+    assert fragment == "keys?key=/links/a%20b%26c"
+    expect(page.locator("#entries [aria-current]")).to_have_attribute("href", f"#{fragment}")
+    page.goto(f"{base}#changes/{b'/links/'.hex()}")
+    page.wait_for_url("**/#changes?prefix=/links/")
+    expect(page.get_by_label("Watch prefix")).to_have_value("/links/")
+    store.put("/links/100%+ü", b"2")
+    page.goto(f"{base}#keys?key=/links/100%+ü")
+    expect(editor(page)).to_have_value("2")
+
+    rng, fragments = random.Random(1), [bytes([byte]) for byte in range(256)] + [b"/", b"%41", b"&new", b"new"] * 30
+    routes = [[b"".join(rng.choices(fragments, k=rng.randint(0, 5))).hex() for _ in "ab"] for _ in range(1_000)]
+    routes += [["", "new"], ["2f612f", "new"]]
+    round_trip = """async routes => {
+      const {keysHref, parseRoute} = await import("./route.js");
+      return routes.map(route => parseRoute(new URL(keysHref(...route), location).hash)).map(r => [r.folder, r.key]);
+    }"""
+    assert page.evaluate(round_trip, routes) == routes

@@ -109,7 +109,11 @@ def check_as_viewer(page):
     assert page.evaluate("() => getComputedStyle(document.body).backgroundColor") == "rgb(17, 22, 28)"
     follow_links(page, "Load")
     expect(page.locator("#usage")).to_contain_text("Only admins")
-    follow_links(page, "Keys", "/topics/", MARKUP)
+    follow_links(page, "Leases")
+    expect(page.locator("#leases")).to_have_text("You have no permission to list leases.")
+    follow_links(page, "Keys", "/topics/")
+    expect(page.locator("#folder-actions button")).to_have_text(["Export"])
+    follow_links(page, MARKUP)
     expect(page.locator("#record")).to_contain_text("You have no write permission for this key.")
     expect(page.get_by_role("button", name="Save")).to_have_count(0)
     assert fits_viewport(page)

@@ -1,0 +1,157 @@
+"""Exports a folder and imports a file, in the format of `danube-raft export` and `danube-raft import`.
+
+- An import writes each key under its name in the file, and deletes nothing.
+- The preview returns a revision, which the browser sends back with the file. A key that was written after that revision
+  is left alone, so an import overwrites only values that the preview has compared.
+- Export and import have the same limits, because both hold the file in memory. Every export can be imported.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Mapping
+from itertools import chain
+from typing import Any
+
+import typer
+
+from danube_raft.client.sync.store import MetadataStore
+from danube_raft.errors import InvalidArgument
+from danube_raft.kv.permissions import EffectivePermissions
+from danube_raft.offline import archive
+from danube_raft.wire import permissions
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import key_bytes, to_key
+
+from ..migrate.dump_format import Dump, format_dump, parse_dump
+from ..output import shell_quote
+from ..restore.cluster import RestoreScope
+from ..restore.plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
+from .bulk_write import CONFLICT_REASON, MAX_LISTED_KEYS, apply_plan, key_groups_json
+from .fields import key_json, value_json
+
+MAX_FILE_BYTES = 32 << 20
+"""The size limit of a file, before and after decompression."""
+MAX_FILE_KEYS = 100_000
+PREVIEW_CHARACTERS = 200
+_LIMITS_TEXT = f"{MAX_FILE_BYTES >> 20} MiB and {MAX_FILE_KEYS:,} keys"
+FILE_TOO_LARGE_MESSAGE = f"the file exceeds the web UI's limit of {_LIMITS_TEXT}: use `danube-raft import`"
+_IMPORT_SKIP_REASONS: Mapping[SkipReason, str] = {
+    SkipReason.OTHER_LEASE: "the existing key has a lease or a TTL, which an import would remove",
+    SkipReason.LOCK: "the existing key belongs to a lock or an election",
+    SkipReason.COUNTER: "the existing key is a counter",
+    SkipReason.USER: "the existing key is a user",
+}
+
+
+def export_folder(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
+    """The output of `danube-raft export` for `prefix`, and its number of keys."""
+    chunks: list[str] = []
+    file_bytes = len("\n")
+    for chunk in format_dump(chain.from_iterable(store.pages(to_key(prefix), consistency="linearizable"))):
+        file_bytes += len(chunk)
+        if file_bytes > MAX_FILE_BYTES or len(chunks) > MAX_FILE_KEYS:
+            raise InvalidArgument(
+                f"the export exceeds the web UI's limit of {_LIMITS_TEXT}: run "
+                f"`danube-raft export {shell_quote(to_key(prefix))}`"
+            )
+        chunks.append(chunk)
+    # Each key is one chunk, and the last chunk closes the document.
+    return {"text": "".join(chunks) + "\n", "count": len(chunks) - 1}
+
+
+def parse_file(content: bytes, name: str) -> Dump:
+    """Parse a dump, which may be in a gzip or zip file. Raises InvalidArgument or Corrupt."""
+    file = io.BytesIO()
+    for chunk in archive.extract(io.BytesIO(content), name, archive.DUMP_CONTENT) or (content,):
+        if file.tell() + len(chunk) > MAX_FILE_BYTES:
+            raise InvalidArgument(FILE_TOO_LARGE_MESSAGE)
+        file.write(chunk)
+    try:
+        dump = parse_dump(file.getvalue(), name, empty_values=False)
+    except typer.BadParameter as error:
+        raise InvalidArgument(error.message) from None
+    if len(dump.entries) > MAX_FILE_KEYS:
+        raise InvalidArgument(FILE_TOO_LARGE_MESSAGE)
+    return dump
+
+
+def preview_import(
+    store: MetadataStore, user_permissions: EffectivePermissions, dump: Dump, prefix: bytes
+) -> dict[str, Any]:
+    """What importing `dump` would create, overwrite and skip. `prefix` is the folder that the user has open."""
+    revision = store.revision(consistency="linearizable")
+    plan, skipped_keys = _plan_import(RestoreScope(store, b"", exact=False), user_permissions, dump)
+    new_keys = [change.key for change in plan.changes if change.current is None]
+    overwrites = [(current, target) for _, target, current in plan.changes if current and target]
+    return {
+        "revision": revision,
+        "created": {"count": len(new_keys), "keys": list(map(key_json, new_keys[:MAX_LISTED_KEYS]))},
+        "overwritten": {
+            "count": len(overwrites),
+            "keys": [
+                {
+                    **key_json(current.key),
+                    "current": value_json(current.value, PREVIEW_CHARACTERS),
+                    "new": value_json(target.value, PREVIEW_CHARACTERS),
+                }
+                for current, target in overwrites[:MAX_LISTED_KEYS]
+            ],
+        },
+        "unchanged": plan.unchanged_count,
+        "outside_folder": sum(not change.key.startswith(prefix) for change in plan.changes),
+        "skipped": key_groups_json(skipped_keys),
+        **_omitted_counts(dump),
+    }
+
+
+def import_dump(
+    store: MetadataStore, user_permissions: EffectivePermissions, dump: Dump, preview_revision: int
+) -> dict[str, Any]:
+    """Write the keys of `dump`, except for those that were written after `preview_revision`."""
+    scope = RestoreScope(store, b"", exact=False)
+    plan, skipped_keys = _plan_import(scope, user_permissions, dump)
+    previewed_plan, conflicting_keys = RestorePlan(), []
+    for change in plan.changes:
+        if change.current is not None and change.current.mod_revision > preview_revision:
+            conflicting_keys.append(change.key)
+        else:
+            previewed_plan.changes.append(change)
+    result = apply_plan(scope, previewed_plan, {CONFLICT_REASON: conflicting_keys, **skipped_keys})
+    return {**result, "unchanged": plan.unchanged_count, **_omitted_counts(dump)}
+
+
+def _plan_import(
+    scope: RestoreScope, user_permissions: EffectivePermissions, dump: Dump
+) -> tuple[RestorePlan, dict[str, list[bytes]]]:
+    """The writes of an import, and the keys that it skips, by reason."""
+    skipped_keys: dict[str, list[bytes]] = {
+        "the key is a counter, which only `danube-raft import` advances": [
+            (COUNTERS_PREFIX + name).encode() for name in dump.counters
+        ]
+    }
+
+    def skip(reason: str, key: bytes) -> None:
+        skipped_keys.setdefault(reason, []).append(key)
+
+    for key, reason in dump.rejected_keys.items():
+        skip(reason, key_bytes(key))
+    versions = []
+    for entry in dump.entries.values():
+        if entry.lease:
+            skip("the key had a lease or a TTL, so only `danube-raft import --lease-ttl` imports it", entry.key)
+        elif user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
+            skip("you lack the permission to read and write the key", entry.key)
+        else:
+            versions.append(KeyVersion(entry.key, entry.value or b"", 0, entry.mod_revision))
+    versions.sort()
+    current_versions = scope.current_versions_of([version.key for version in versions])
+    plan = build_plan(versions, current_versions, LeaseRule((), is_same_cluster=False))
+    for skip_reason, keys in plan.skipped.items():
+        skipped_keys[_IMPORT_SKIP_REASONS.get(skip_reason, skip_reason.value)] = keys
+    return plan, skipped_keys
+
+
+def _omitted_counts(dump: Dump) -> dict[str, int]:
+    """The numbers of keys that the parser has counted but not named."""
+    return {"users": len(dump.users), "locks": dump.lock_key_count, "missing": dump.missing_key_count}

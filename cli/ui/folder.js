@@ -1,0 +1,254 @@
+// The actions on the open folder: export, import, and delete with its undo.
+//
+// A write first shows its preview in a modal dialog. Its result is a notice above the list, which stays until the user
+// dismisses it, so that an undo survives browsing.
+
+import {$, button, callApi, h, paragraph, setChildren, span, table} from "./dom.js";
+import {errorMessage, formatBytes, formatCount, plural, preview, renderInlineCode} from "./format.js";
+import {unhex} from "./route.js";
+
+// The list and the open key reload on this event.
+const announceChange = () => dispatchEvent(new Event("keyschange"));
+
+function addNotice() {
+  const element = h("div", {class: "notice", tabindex: "-1"});
+  const dismiss = () => {
+    element.remove();
+    $("find-prefix").focus();
+  };
+  $("notices").prepend(element);
+  return (kind, content, action) => {
+    element.className = `notice ${kind}`;
+    setChildren(element, h("div", {}, content), action, button("Dismiss", dismiss));
+    element.focus();
+  };
+}
+
+const unlistedNote = ({count, keys}) =>
+  count > keys.length && paragraph("faint", `and ${formatCount(count - keys.length)} more`);
+const keyList = group => [group.keys.map(key => h("div", {class: "data"}, key.text)), unlistedNote(group)];
+const disclosure = (summary, content, open = false) =>
+  h("details", {open}, h("summary", {}, summary), h("div", {class: "key-list", tabindex: "0"}, content));
+const skippedGroups = (groups, verb) =>
+  groups.map(group =>
+    disclosure([`${plural(group.count, "key")} ${verb}: `, renderInlineCode(group.reason)], keyList(group)),
+  );
+
+// `confirmation` is {label, className, run}, or null if there is nothing to confirm.
+function showDialog(title, content, confirmation = null) {
+  const dialog = $("dialog"),
+    cancel = button(confirmation ? "Cancel" : "Close", () => dialog.close());
+  const submit = async () => {
+    // A write that was sent cannot be cancelled.
+    dialog.oncancel = event => event.preventDefault();
+    setChildren(bar, h("span", {role: "status", class: "faint"}, "Writing…"));
+    try {
+      await confirmation.run();
+    } catch (error) {
+      showDialog(title, h("div", {role: "alert"}, errorMessage(error)));
+    }
+    announceChange();
+  };
+  const bar = h(
+    "div",
+    {class: "bar"},
+    cancel,
+    confirmation && button(confirmation.label, submit, {class: confirmation.className}),
+  );
+  dialog.oncancel = null;
+  setChildren(dialog, h("h2", {id: "dialog-title"}, title), h("div", {id: "dialog-text"}, content), bar);
+  if (!dialog.open) dialog.showModal();
+  cancel.focus();
+}
+
+// Shows the dialog while `load` runs. Returns its result, or null after an error or if the user has closed the dialog.
+async function loadInDialog(title, load) {
+  const placeholder = paragraph("faint", "Loading…"),
+    isWanted = () => $("dialog").open && placeholder.isConnected;
+  showDialog(title, placeholder);
+  try {
+    const result = await load();
+    return isWanted() ? result : null;
+  } catch (error) {
+    if (isWanted()) showDialog(title, h("div", {role: "alert"}, errorMessage(error)));
+    return null;
+  }
+}
+
+const interruptionNote = ({interruption, unconfirmed}) =>
+  interruption &&
+  paragraph(
+    "problem",
+    `Stopped with ${plural(unconfirmed, "key")} that may not have been written: `,
+    renderInlineCode(interruption),
+  );
+const resultKind = result => (result.interruption ? "problem" : result.skipped.length ? "warning" : "ok");
+
+function offerUndo(folder, {deleted, revision, undo_command}, confirmedCount) {
+  const showNotice = addNotice(),
+    folderName = () => span("data", unhex(folder));
+  const summary = () => paragraph("", `Deleted ${plural(deleted, "key")} in `, folderName(), ".");
+  const undo = async () => {
+    showNotice("note", paragraph("", "Restoring ", folderName(), "…"));
+    try {
+      const result = await callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision)}});
+      showNotice(
+        resultKind(result),
+        [
+          paragraph("", `Restored ${formatCount(result.created)} of ${plural(deleted, "key")} in `, folderName(), "."),
+          interruptionNote(result),
+          skippedGroups(result.skipped, "not restored"),
+        ],
+        result.interruption && button("Undo", undo),
+      );
+    } catch (error) {
+      showNotice("problem", [summary(), errorMessage(error)], button("Undo", undo));
+    }
+    announceChange();
+  };
+  const shortfall =
+    deleted < confirmedCount &&
+    paragraph("", `Already deleted, or kept as counters and users: ${plural(confirmedCount - deleted, "key")}.`);
+  const laterUndo = deleted > 0 && paragraph("faint", "To undo it later: ", h("code", {}, undo_command));
+  showNotice("note", [summary(), shortfall, laterUndo], deleted > 0 && button("Undo", undo, {class: "first"}));
+}
+
+async function deleteFolder(folder, warning = null) {
+  const title = "Delete folder",
+    plan = await loadInDialog(title, () => callApi("preview_delete", {prefix_id: folder}));
+  if (!plan) return;
+  if (!plan.count) return showDialog(title, paragraph("", "This folder has no keys."));
+  const keyCount = plural(plan.count, "key");
+  const run = async () => {
+    const result = await callApi("delete_folder", {}, {change: {prefix_id: folder, revision: String(plan.revision)}});
+    if (result.has_new_keys)
+      return deleteFolder(folder, "Nothing was deleted, because another client has added keys. Check the new count.");
+    $("dialog").close();
+    offerUndo(folder, result, plan.count);
+  };
+  showDialog(
+    title,
+    [
+      warning && h("p", {class: "warning", role: "alert"}, warning),
+      paragraph("", "This deletes ", h("b", {}, keyCount), " with the prefix ", span("data", unhex(folder))),
+      disclosure("Keys", keyList(plan), true),
+      plan.caveats.map(group =>
+        disclosure(span("warning", `${plural(group.count, "key")}: ${group.reason}.`), keyList(group)),
+      ),
+      plan.is_out_of_space &&
+        paragraph("warning", "The cluster is rejecting writes that need space. Undo fails until it accepts them."),
+      plan.exceeds_history
+        ? paragraph(
+            "problem",
+            renderInlineCode(
+              "Undo will not work, because the delete exceeds the retained history. Export the folder, or run " +
+                "`danube-raft snapshot save` first.",
+            ),
+          )
+        : paragraph("faint", "You can undo the delete until the history is compacted."),
+    ],
+    {label: `Delete ${keyCount}`, className: "danger", run},
+  );
+}
+
+async function exportFolder(folder) {
+  const dump = await loadInDialog("Export", () => callApi("export", {prefix_id: folder}));
+  if (!dump) return;
+  const words = unhex(folder).match(/[\p{L}\p{N}_]+/gu) ?? ["keys"],
+    name = `${[...words.join("-")].slice(0, 60).join("")}.json`,
+    url = URL.createObjectURL(new Blob([dump.text], {type: "application/json"}));
+  h("a", {href: url, download: name}).click();
+  // The browser may read the URL only after the user has chosen a directory.
+  setTimeout(() => URL.revokeObjectURL(url), 600000);
+  $("dialog").close();
+  addNotice()("ok", paragraph("", `Exported ${plural(dump.count, "key")} to `, span("data", name), "."));
+}
+
+const readAsBase64 = file =>
+  new Promise((resolve, reject) => {
+    const reader = new FileReader();
+    reader.onload = () => resolve(file.size ? reader.result.slice(reader.result.lastIndexOf(",") + 1) : "");
+    reader.onerror = () => reject(new Error(`cannot read ${file.name}: ${reader.error.message}`));
+    reader.readAsDataURL(file);
+  });
+
+const omittedNotes = ({users, locks, missing}) => [
+  users > 0 && paragraph("", renderInlineCode(`${plural(users, "user")} skipped: use \`danube-raft user add\`.`)),
+  locks > 0 && paragraph("", `${plural(locks, "key")} of locks and elections skipped.`),
+  missing > 0 && paragraph("warning", `The file lacks ${plural(missing, "key")}, as if it was created with --limit.`),
+];
+const importCounts = (created, overwritten, unchanged) =>
+  `${formatCount(created)} new, ${formatCount(overwritten)} overwritten, ${formatCount(unchanged)} unchanged`;
+
+function importPreview(folder, plan) {
+  const {created, overwritten} = plan;
+  const columns = [
+    ["Key", "wide", key => span("data", key.text)],
+    ["Current", "", key => preview(key.current)],
+    ["New", "", key => preview(key.new)],
+  ];
+  return [
+    paragraph("", "Keys: ", h("b", {}, importCounts(created.count, overwritten.count, plan.unchanged))),
+    plan.outside_folder > 0 &&
+      paragraph(
+        "warning",
+        `The import writes ${plural(plan.outside_folder, "key")} outside `,
+        span("data", unhex(folder)),
+        ", because keys keep the names that they have in the file.",
+      ),
+    overwritten.count > 0 &&
+      disclosure(
+        `${plural(overwritten.count, "key")} to overwrite`,
+        [table(columns, overwritten.keys), unlistedNote(overwritten)],
+        true,
+      ),
+    created.count > 0 && disclosure(`${plural(created.count, "key")} to create`, keyList(created), !overwritten.count),
+    skippedGroups(plan.skipped, "skipped"),
+    omittedNotes(plan),
+  ];
+}
+
+async function importFile(folder, file, maxBytes) {
+  const title = ["Import ", span("data", file.name)],
+    change = {prefix_id: folder, name: file.name};
+  const plan = await loadInDialog(title, async () => {
+    if (file.size > maxBytes)
+      throw new Error(`the file exceeds the web UI's limit of ${formatBytes(maxBytes)}: use \`danube-raft import\``);
+    change.file = await readAsBase64(file);
+    return callApi("preview_import", {}, {change});
+  });
+  if (!plan) return;
+  const run = async () => {
+    const result = await callApi("import", {}, {change: {...change, revision: String(plan.revision)}}),
+      counts = importCounts(result.created, result.overwritten, result.unchanged);
+    $("dialog").close();
+    addNotice()(resultKind(result), [
+      paragraph("", "Imported ", span("data", file.name), `: ${counts}.`),
+      interruptionNote(result),
+      skippedGroups(result.skipped, "skipped"),
+      omittedNotes(result),
+    ]);
+  };
+  const writeCount = plan.created.count + plan.overwritten.count,
+    className = plan.overwritten.count ? "danger" : "first";
+  showDialog(
+    title,
+    importPreview(folder, plan),
+    writeCount ? {label: `Import ${plural(writeCount, "key")}`, className, run} : null,
+  );
+}
+
+// The buttons that the user's permissions allow. `page` is the first page of the folder's listing.
+export function folderActions(folder, page) {
+  const picker = h("input", {type: "file", hidden: true});
+  picker.onchange = () => {
+    const [file] = picker.files;
+    picker.value = "";
+    if (file) importFile(folder, file, page.max_file_bytes);
+  };
+  return [
+    page.keys > 0 && button("Export", () => exportFolder(folder)),
+    page.may_import && [button("Import", () => picker.click()), picker],
+    page.keys > 0 && page.may_delete && button("Delete folder", () => deleteFolder(folder)),
+  ];
+}
