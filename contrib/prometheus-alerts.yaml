@@ -69,6 +69,14 @@ groups:
           summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
           description: Delete unused keys and compact the history, or raise the quota with `danube-raft quota set`.
 
+      - alert: DanubeRaftHistoryCutShort
+        expr: max by (job) (danube_raft_history_cut_short) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} retains less history than configured"
+          description: Raise history_max_bytes within the quota, or shorten the retention.
+
       - alert: DanubeRaftSlowDisk
         expr: histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

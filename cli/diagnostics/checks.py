@@ -22,6 +22,7 @@ from .latency import check_fsync_latency, check_round_trips, check_write_latency
 from .memory import check_memory
 from .recent_events import check_elections, check_restarts, check_snapshot_and_digest_jobs
 from .replicas import check_digests, check_lag, check_learners, check_versions
+from .retention import check_history_retention
 from .space import check_alarms, check_storage_quota
 from .survey import Survey
 from .users_prefix import check_users_prefix
@@ -63,6 +64,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "round trips": check_round_trips,
     "writes": check_write_latency,
     "space": check_storage_quota,
+    "history": check_history_retention,
     "memory": check_memory,
     "descriptors": check_file_descriptors,
     "clocks": check_clocks,

@@ -121,8 +121,12 @@ class RestoreScope:
     def history_limits(self) -> HistoryLimits:
         """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults."""
         defaults = Config()
+        max_events = self.status.get("history_max_events", defaults.history_max_events)
+        if not self.status.get("history_retention_ms"):
+            # A restore writes one event per revision.
+            max_events = min(max_events, self.status.get("history_retention_revisions") or max_events)
         return HistoryLimits(
-            self.status.get("history_max_events", defaults.history_max_events),
+            max_events,
             self.status.get("history_max_bytes", defaults.history_max_bytes),
         )
 

@@ -18,7 +18,7 @@ class UndoObstacle(StrEnum):
     """Why a restore cannot be undone completely."""
 
     HISTORY = (
-        "its writes exceed the retained history (history_max_events, history_max_bytes); "
+        "its writes exceed the retained history (history_max_events, history_max_bytes, history_retention_revisions); "
         "take a backup first with `danube-raft snapshot save`"
     )
     LEASE = "a key that is taken from its lease returns only while that lease is alive, and never if it had a TTL"

@@ -11,7 +11,7 @@ from itertools import combinations
 from pathlib import Path
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address
-from danube_raft.config.settings import FRAME_OVERHEAD_BYTES, Config
+from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
@@ -33,6 +33,7 @@ def validate_config(config: Config) -> None:
     )
     _check_cluster_key(config)
     _check_addresses(config)
+    _check_history_retention(config)
     _require(
         not 0 < config.quota_bytes < MIN_QUOTA_BYTES,
         f"quota_bytes = {config.quota_bytes} must be at least {MIN_QUOTA_BYTES >> 20} MiB, or 0",
@@ -73,6 +74,20 @@ def validate_config(config: Config) -> None:
         not (config.backup_dir and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())),
         f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another "
         "disk",
+    )
+
+
+def _check_history_retention(config: Config) -> None:
+    max_events, age_ms = config.history_max_events, config.history_retention_ms
+    _require(not 0 < max_events < 10, f"history_max_events = {max_events} must be at least 10, or 0 for no limit")
+    _require(
+        not 0 < age_ms < 1_000,
+        f"history_retention_ms = {age_ms} must be at least 1s, or 0: specify a unit, as in 24h",
+    )
+    _require(
+        not config.has_history_retention or max_events in (0, DEFAULT_HISTORY_MAX_EVENTS),
+        f"history_max_events = {max_events} has no effect with history_retention_ms or history_retention_revisions: "
+        "remove it, and limit the history with history_max_bytes",
     )
 
 

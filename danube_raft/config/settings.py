@@ -32,6 +32,8 @@ MIB = 1 << 20
 NEVER = 1 << 62
 """A time in ms that is never reached."""
 
+DEFAULT_HISTORY_MAX_EVENTS = 100_000
+
 FRAME_OVERHEAD_BYTES = 64 << 10
 """Space reserved in a peer message for everything except its entries."""
 
@@ -291,12 +293,22 @@ class Config:
         doc="Maximum total size of the records in one response. Larger results are paginated.")
     page_max_records: int = setting(REQUESTS, 5_000, low=1, high=100_000,
         doc="Maximum number of records in one response. Larger results are paginated.")
-    history_max_events: int = setting(HISTORY, 100_000, low=10,
-        doc="Number of changes retained for watches and for reads at past revisions. Older changes are compacted "
-            "automatically.")
+    history_max_events: int = setting(HISTORY, DEFAULT_HISTORY_MAX_EVENTS, low=0,
+        doc="Number of changes retained for watches and for reads at past revisions: at least 10, or 0 for no limit. "
+            "Older changes are compacted automatically. Does not apply if `history_retention_ms` or "
+            "`history_retention_revisions` is set.")
     history_max_bytes: int = setting(HISTORY, 128 * MIB, low=1_024,
         doc="Total size of the changes retained for watches and for reads at past revisions. The history is compacted "
-            "when it exceeds either this limit or `history_max_events`.")
+            "when it exceeds this limit, even if a retention setting covers it.")
+    history_retention_ms: int = setting(HISTORY, 0, low=0,
+        doc="Age up to which changes are retained: at least 1 second, or 0 for no retention by age. Corresponds to "
+            "etcd's auto-compaction mode `periodic`.")
+    history_retention_revisions: int = setting(HISTORY, 0, low=0,
+        doc="Number of revisions retained before the current revision, or 0 for no retention by revisions. "
+            "Corresponds to etcd's auto-compaction mode `revision`.")
+    history_check_ms: int = setting(HISTORY, 300_000, low=100,
+        doc="Interval at which the changes that the retention settings do not cover are compacted. It is adjusted to "
+            "between a thousandth and a tenth of `history_retention_ms`, if that is set.")
     delete_max_keys: int = setting(REQUESTS, 100_000, low=1,
         doc="Maximum number of keys that a prefix delete removes in one revision. A larger delete spans several "
             "revisions.")
@@ -324,6 +336,11 @@ class Config:
         """The URL advertised to etcd clients, or an empty string if there is no etcd address."""
         address = self.etcd_advertise or self.etcd_listen
         return address and f"{'https' if self.etcd_cert_file else 'http'}://{address}"
+
+    @property
+    def has_history_retention(self) -> bool:
+        """Whether the history is retained by age or by revisions."""
+        return bool(self.history_retention_ms or self.history_retention_revisions)
 
     @property
     def is_exposed(self) -> bool:

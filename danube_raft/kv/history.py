@@ -212,6 +212,15 @@ class History:
             drop_count += 1
         return events[drop_count][MOD_REVISION] - 1
 
+    def next_compaction_step(self, target_revision: int) -> int | None:
+        """Return the next revision to compact to on the way to `target_revision`, or None if no event is that old."""
+        events = self.events
+        if not events or events[0][MOD_REVISION] > target_revision:
+            return None
+        if len(events) <= MAX_EVENTS_PER_COMPACTION:
+            return target_revision
+        return min(target_revision, max(events[0][MOD_REVISION], events[MAX_EVENTS_PER_COMPACTION][MOD_REVISION] - 1))
+
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
         """Return the oldest revision's statistics, cached because a large revision can stay the oldest for long."""
         revision = self.events[0][MOD_REVISION]

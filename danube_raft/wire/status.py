@@ -165,7 +165,16 @@ class KvStatus(_SharedStatus, total=False):
     history_events: int
     """Number of events retained for watches and for reads at past revisions."""
     history_max_events: int
-    """This node's limit on the number of retained events."""
+    """This node's limit on the number of retained events.
+
+    If none applies, a number that `history_max_bytes` implies.
+    """
+    history_retention_ms: int
+    """The age up to which this node retains the history, in milliseconds; 0 if none is configured."""
+    history_retention_revisions: int
+    """The number of revisions that this node retains; 0 if none is configured."""
+    history_cut_short: bool
+    """Whether this node, as leader, has compacted history that a retention still covers, due to `history_max_bytes`."""
     history_max_bytes: int
     """This node's limit on the size of the history, in bytes. `restore` uses it to predict whether it can be undone."""
     compaction_revision: int

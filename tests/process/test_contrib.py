@@ -192,6 +192,7 @@ def test_promtool_accepts_all_queries(tmp_path):
         ),
         ({"danube_raft_state_bytes": (1.8e9,), "etcd_server_quota_backend_bytes": (1 << 33,)}, []),
         ({"danube_raft_state_bytes": (900,), "etcd_server_quota_backend_bytes": (1_000,)}, ["StoreNearlyFull"]),
+        ({"danube_raft_history_cut_short": (0, 1)}, ["HistoryCutShort"]),
     ],
 )
 def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):

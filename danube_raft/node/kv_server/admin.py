@@ -71,6 +71,8 @@ NON_ADMIN_STATUS_FIELDS: Final = (
     "compaction_revision",
     "history_max_events",
     "history_max_bytes",
+    "history_retention_ms",
+    "history_retention_revisions",
     "commit_index",
     "applied_index",
     "version",

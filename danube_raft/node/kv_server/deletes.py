@@ -29,6 +29,7 @@ from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import RESULT_STATUS_INDEX, Result, error_message
 from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.retention import effective_max_events
 from danube_raft.node.kv_server.service import PendingRequests, ProposalPacer, Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import prefix_range
@@ -263,10 +264,11 @@ class DeleteService(Service):
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
-        is_history_overflowing = len(history.events) > HISTORY_BACKPRESSURE_FACTOR * config.history_max_events
+        max_events = effective_max_events(config)
+        is_history_overflowing = len(history.events) > HISTORY_BACKPRESSURE_FACTOR * max_events
         if (
             is_history_overflowing
-            and history.next_compaction_revision(config.history_max_events, config.history_max_bytes) is not None
+            and history.next_compaction_revision(max_events, config.history_max_bytes) is not None
         ):
             self._delete_queue.appendleft(delete)
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS

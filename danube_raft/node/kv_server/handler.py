@@ -144,7 +144,7 @@ class KvServer(Handler):
             self._level_raiser,
             quota_service,
             level_confirmation,
-            Housekeeping(replica, self.writes),
+            Housekeeping(replica, self.writes, lambda: self.admission.caught_up),
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
@@ -398,8 +398,6 @@ class KvServer(Handler):
             "revision": machine.revision,
             "keys": len(machine.history.records),
             "history_events": len(machine.history.events),
-            "history_max_events": replica.config.history_max_events,
-            "history_max_bytes": replica.config.history_max_bytes,
             "compaction_revision": machine.history.compaction_revision,
             "state_bytes": machine.state_bytes,
             "feature_level": machine.feature_level,

@@ -11,19 +11,24 @@ proposes an empty expiry periodically. Otherwise a restart would give the idle t
 This module estimates cluster time from the last role report or applied timestamp. The estimate can be too high after
 the leader was paused. The expiry then has no effect, and the timestamp of its entry corrects the estimate.
 
-Every node, whatever its role, also releases unused memory here (`memory.py`).
+Every node, whatever its role, also tracks the age of its history (`retention.py`) and releases unused memory
+(`memory.py`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
+from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import ProposalPacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.status import KvStatus
 
 HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
@@ -32,9 +37,11 @@ HOUSEKEEPING_DELAY_MS = 100
 class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
-    def __init__(self, replica: Replica, write_service: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool]) -> None:
         self._replica = replica
         self._write_service = write_service
+        self._is_caught_up = is_caught_up
+        self._retention = HistoryRetention(replica.config)
         self._last_seen_cluster_time_ms = 0
         self._cluster_time_seen_at = 0
         self._next_expiry_check_at = 0
@@ -50,6 +57,9 @@ class Housekeeping(Service):
 
     def state_replaced(self, now: int) -> None:
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
+        # The state of a diverged node may have numbered its revisions differently.
+        self._retention = HistoryRetention(self._replica.config)
+        self.wake(self._retention.next_check_at)
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
         self._is_memory_release_due = self._memory_releaser.is_due(self._replica.machine, before_bytes)
@@ -73,6 +83,8 @@ class Housekeeping(Service):
         if self._is_memory_release_due:
             self._is_memory_release_due = False
             self._memory_releaser.release(self._replica.machine)
+        self._retention.maybe_check(self._replica.machine.revision, self._is_caught_up(), now)
+        self.wake(self._retention.next_check_at)
         if not self._is_leader:
             return
         self._maybe_compact(now)
@@ -82,12 +94,21 @@ class Housekeeping(Service):
                 self._maybe_expire_leases(now)
         self.wake(self._next_expiry_at())
 
+    def report(self) -> KvStatus:
+        config = self._replica.config
+        return {
+            "history_max_events": effective_max_events(config),
+            "history_max_bytes": config.history_max_bytes,
+            "history_retention_ms": config.history_retention_ms,
+            "history_retention_revisions": config.history_retention_revisions,
+            "history_cut_short": self._retention.is_cut_short,
+        }
+
     def _maybe_compact(self, now: int) -> None:
-        pacer, config = self._compaction_pacer, self._replica.config
+        pacer = self._compaction_pacer
         pacer.update(now)
         if now >= pacer.ready_at:
-            mvcc_history = self._replica.machine.history
-            revision = mvcc_history.next_compaction_revision(config.history_max_events, config.history_max_bytes)
+            revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
             if revision is None:
                 return
             pacer.record_proposal(now)

@@ -53,6 +53,9 @@ GAUGES = {
         "leases": "Number of leases in the store.",
         "sessions": "Number of client sessions in the store.",
         "history_events": "Number of events retained for watches and for reads at past revisions.",
+        "history_cut_short": (
+            "1 if history_max_bytes has made this node compact history that a retention setting covers, otherwise 0."
+        ),
         "state_bytes": "Size of the store as counted against its quota, in bytes.",
         "quota_bytes": "Quota of the store, in bytes.",
         "snapshot_index": "Index of the last log entry included in this node's latest snapshot.",

@@ -372,3 +372,16 @@ def test_doctor_does_not_advise_wiping_a_majority_with_conflicting_logs(healthy_
     advice = [finding.step for finding in problems_and_warnings(healthy_survey) if finding.check == "data loss"]
     assert len(advice) == 2
     assert all("start the exited nodes" in step and "empty directory" not in step for step in advice)
+
+
+def test_doctor_reports_unequal_or_unmet_history_retention(healthy_survey):
+    leader, *followers = healthy_survey.nodes
+    leader.status["history_retention_ms"] = 60_000
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert "the nodes differ in history_retention_ms" in finding.text
+    for node in followers:
+        node.status["history_retention_ms"] = 60_000
+    assert not problems_and_warnings(healthy_survey)
+    leader.status["history_cut_short"] = True
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert "because history_max_bytes is 128" in finding.text

@@ -357,7 +357,7 @@ def test_whoami_and_status_show_only_permitted_fields(node):
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
         "version", "feature_level", "alarms", "auth_enabled", "auth_revision", "compaction_revision",
-        "history_max_events", "history_max_bytes",
+        "history_max_events", "history_max_bytes", "history_retention_ms", "history_retention_revisions",
     }  # fmt: skip
     assert node.replies(4)[0][2]["pids"] == {KV: 3}
 

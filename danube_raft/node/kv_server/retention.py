@@ -1,0 +1,124 @@
+"""Decides how far the history is compacted automatically.
+
+Two *limits* cap the history: `history_max_bytes`, and by default `history_max_events`. Two optional *retentions*
+promise history: `history_retention_ms` and `history_retention_revisions`. A retention replaces the limit on events.
+
+- A revision that a retention covers is compacted only because of `history_max_bytes`. The history is then *cut short*,
+  which the node logs and reports until the retentions cover no compacted revision.
+- Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
+  checks is therefore not overtaken, however small the retention.
+- The oldest retained revision keeps its events, because etcd's clients can read and watch it.
+
+Age is measured without a wall clock and without comparing two nodes' clocks. At each check, every node samples its own
+monotonic time and its revision. Everything up to a sample's revision was applied before the sample's time, so a node
+can only underestimate an age. Followers sample too, so a failover loses nothing. A restart discards the samples, and
+the node counts all history as new.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import NamedTuple
+
+from danube_raft.config import NEVER, Config
+from danube_raft.kv.history import History
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
+
+MIN_CHECKS_PER_RETENTION = 10
+"""As in etcd's periodic mode."""
+MAX_SAMPLES = 1_000
+CATCH_UP_POLL_MS = 1_000
+
+log = logging.getLogger("danube_raft.kv_server")
+
+
+class RevisionSample(NamedTuple):
+    """The node's revision at a monotonic time."""
+
+    at: int
+    revision: int
+
+
+def effective_max_events(config: Config) -> int:
+    """The limit on the number of events. If none applies, this is a number that `history_max_bytes` already implies."""
+    if config.history_max_events and not config.has_history_retention:
+        return config.history_max_events
+    return config.history_max_bytes // RECORD_OVERHEAD_BYTES + 1
+
+
+def check_interval_ms(config: Config) -> int:
+    """The time between two checks of the retentions."""
+    interval_ms, age_ms = config.history_check_ms, config.history_retention_ms
+    return max(min(interval_ms, age_ms // MIN_CHECKS_PER_RETENTION), age_ms // MAX_SAMPLES) if age_ms else interval_ms
+
+
+class HistoryRetention:
+    """One node's view of which revisions may be compacted. Create a new one when the state is replaced."""
+
+    def __init__(self, config: Config) -> None:
+        self.next_check_at = 0 if config.has_history_retention else NEVER
+        self._config = config
+        self._max_events = effective_max_events(config)
+        self._young_samples: deque[RevisionSample] = deque()
+        """The samples that are younger than `history_retention_ms`, oldest first."""
+        self._aged_revision = 0
+        """The revision of the newest sample that has reached that age."""
+        self._expired_revision = 0
+        """At the last check, no retention covered this revision or an earlier one."""
+        self._cut_revision = 0
+        """While the history is cut short, the last compaction that a limit has forced; otherwise 0."""
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether this node, as leader, has compacted a revision that a retention still covers."""
+        return self._cut_revision > 0
+
+    def maybe_check(self, revision: int, is_caught_up: bool, now: int) -> None:
+        """Run the periodic check if it is due. `revision` is the current revision."""
+        if now < self.next_check_at:
+            return
+        config = self._config
+        if not is_caught_up:
+            # Old entries that are applied after a sample would look new to `_is_certainly_covered`.
+            self.next_check_at = now + min(CATCH_UP_POLL_MS, check_interval_ms(config))
+            return
+        self.next_check_at = now + check_interval_ms(config)
+        self._young_samples.append(RevisionSample(now, revision))
+        self._age_samples(now)
+        self._expired_revision = min(self._aged_revision, revision - config.history_retention_revisions) - 1
+        if self.is_cut_short and not self._is_certainly_covered(self._cut_revision, revision):
+            self._cut_revision = 0
+            log.info("the history covers its configured retention again")
+
+    def next_compaction_revision(self, history: History, now: int) -> int | None:
+        """Return the revision that the leader must compact to now, or None."""
+        revision = history.next_compaction_step(self._expired_revision)
+        if revision is not None:
+            return revision
+        revision = history.next_compaction_revision(self._max_events, self._config.history_max_bytes)
+        self._age_samples(now)
+        if revision is not None and self._is_certainly_covered(revision, history.revision):
+            if not self.is_cut_short:
+                log.warning(
+                    "the history exceeds history_max_bytes = %d, so it is compacted before its configured retention "
+                    "has passed: raise that limit, or shorten the retention",
+                    self._config.history_max_bytes,
+                )
+            self._cut_revision = revision
+        return revision
+
+    def _age_samples(self, now: int) -> None:
+        samples = self._young_samples
+        while samples and now - samples[0].at >= self._config.history_retention_ms:
+            self._aged_revision = samples.popleft().revision
+
+    def _is_certainly_covered(self, revision: int, current_revision: int) -> bool:
+        """Whether a retention covers `revision`.
+
+        History from before a restart has an unknown age, and does not count.
+        """
+        revision_count, samples = self._config.history_retention_revisions, self._young_samples
+        if revision_count and revision >= current_revision - revision_count:
+            return True
+        return bool(samples) and revision > samples[0].revision
