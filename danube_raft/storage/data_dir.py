@@ -169,6 +169,16 @@ class DataDir(LockedDir):
             "instead. For a node that joins a cluster, or for an empty store, choose an empty data_dir"
         )
 
+    def _reject_etcd_data(self) -> None:
+        """Raise ConfigInvalid if this directory, which holds no node, holds the data of etcd."""
+        if (member_dir := self.etcd_member_dir()) is not None:
+            raise ConfigInvalid(
+                f"{self.path} holds the data of etcd ({member_dir}), not of a danube-raft node. To convert it, stop "
+                f"etcd and run `danube-raft node recover --from {shlex.quote(str(member_dir / ETCD_DATABASE))} "
+                "--data-dir NEW_DIRECTORY`. If etcd has several members, convert a file from `etcdctl snapshot save` "
+                "instead"
+            )
+
     def acquire(
         self, raft_address: str = "", client_address: str = "", *, wait_ms: int = 0, inheritable: bool = False
     ) -> None:

@@ -47,6 +47,7 @@ class InspectedDir(DataDir):
         with self._convert_errors("open it"):
             names = {file.name for file in self.path.iterdir()}
             if not names & {"format.json", "identity.json", "log"}:
+                self._reject_etcd_data()
                 raise ConfigInvalid(f"no node has ever run on {self.path}: there is nothing to verify")
             if "lock" not in names:
                 raise Corrupt(

@@ -90,6 +90,7 @@ class RecoveredDir(DataDir):
                 "new or empty directory"
             )
         if not expect_empty and not names & {"identity.json", durable_mark.FILE_NAME}:
+            self._reject_etcd_data()
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
 
     def _reject_symlinks(self) -> None:

@@ -16,7 +16,9 @@ from skip_policy import NO_IPV6
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.node.start import _check_port_is_free, ensure_cluster, locked_data_dir
+from danube_raft.offline.verify import verify_data_dir
 from danube_raft.storage import data_dir as data_dir_module
+from danube_raft.storage.recovered_dir import RecoveredDir
 
 
 def test_misspelled_environment_variable_logs_warning(tmp_path, monkeypatch, caplog):
@@ -137,6 +139,16 @@ def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
 
     monkeypatch.setattr(data_dir_module, "exists", exists)
     assert data_dir_module.DataDir(tmp_path).etcd_member_dir() == tmp_path / "member"
+
+
+def test_verify_and_recover_name_the_data_of_etcd(tmp_path):
+    create_files(tmp_path, "member/snap/db")
+    expected_text = f"holds the data of etcd .* recover --from {tmp_path}/member/snap/db"
+    with pytest.raises(ConfigInvalid, match=expected_text):
+        verify_data_dir(tmp_path)
+    with pytest.raises(ConfigInvalid, match=expected_text):
+        RecoveredDir(tmp_path).acquire_for_recovery(expect_empty=False)
+    assert [path.name for path in tmp_path.iterdir()] == ["member"]
 
 
 def test_unbootstrapped_node_creates_no_store_next_to_etcd_data(tmp_path):
