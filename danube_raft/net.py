@@ -47,6 +47,7 @@ class _DnsFailure(NamedTuple):
 
 _dns_failures: dict[str, _DnsFailure] = {}
 """Resolution failures by host name. Shared by the whole process."""
+_is_ipv6_only_by_host: dict[str, bool] = {}
 
 
 def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
@@ -170,14 +171,43 @@ def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
         _dns_failures[host] = _DnsFailure(0.0, getattr(error, "strerror", None) or str(error))
         return {}
     _dns_failures.pop(host, None)
+    _is_ipv6_only_by_host[host] = all(family == socket.AF_INET6 for family, *_ in address_infos)
     return {f"{_format_ip(family, sockaddr)}:{port}": (family, sockaddr) for family, *_, sockaddr in address_infos}
 
 
-def resolve_for_bind(host: str, port: int) -> tuple[int, Any]:
-    """The family and socket address for `socket.bind`. `host` may be a name or a wildcard. Raises OSError."""
-    name = host.strip("[]").replace("*", "") or None
+def is_ipv6_only(address: str) -> bool:
+    """Whether the host in `host:port` is an IPv6 address, or had only IPv6 addresses at its last lookup."""
+    return address.startswith("[") or _is_ipv6_only_by_host.get(_parse_host(address), False)
+
+
+def can_bind_ipv6(host: str) -> bool:
+    """Whether the kernel supports IPv6 and this machine has the address `host`. Any other error counts as yes."""
+    try:
+        with socket.socket(socket.AF_INET6) as probe_socket:
+            probe_socket.bind((host, 0))
+    except OSError as error:
+        return error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+    return True
+
+
+def resolve_wildcard(host: str) -> str:
+    """Return the host to listen on. `[::]` means all addresses of both families, so only IPv4 if IPv6 is disabled."""
+    return "0.0.0.0" if host == "[::]" and not can_bind_ipv6("::") else host  # noqa: S104 -- the user chose a wildcard
+
+
+def bind_tcp_socket(host: str, port: int) -> socket.socket:
+    """Return a socket that is bound but not yet listening. `host` may be a name or a wildcard. Raises OSError."""
+    name = resolve_wildcard(host).strip("[]").replace("*", "") or None
     family, *_, sockaddr = socket.getaddrinfo(name, port, flags=socket.AI_PASSIVE, type=socket.SOCK_STREAM)[0]
-    return family, sockaddr
+    with ExitStack() as exit_stack:
+        bound_socket = exit_stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+        bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            # The default depends on net.ipv6.bindv6only. ZeroMQ also clears this option on its ports.
+            bound_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        bound_socket.bind(sockaddr)
+        exit_stack.pop_all()
+    return bound_socket
 
 
 def _format_ip(family: int, sockaddr: Any) -> str:

@@ -29,11 +29,11 @@ spec:
         limits: {memory: 2Gi}
       env:
         - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
-        - {name: DANUBE_RAFT_RAFT_LISTEN, value: "0.0.0.0:7650"}
+        - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
         - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "danube-raft-0.danube-raft:7650"}
-        - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "0.0.0.0:7750"}
+        - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
         - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "danube-raft-0.danube-raft:7750"}
-        - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "0.0.0.0:7850"}
+        - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
         - name: DANUBE_RAFT_SEED_NODES
           value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
         - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}

@@ -2,7 +2,8 @@
 # addresses may change. A pod that loses its volume rejoins automatically. See docs/guides/kubernetes.md.
 #
 # To scale up, raise `replicas` and run the command that the new pod logs; the seed nodes can stay unchanged.
-# To scale down, first run `danube-raft members remove` for each pod that will be removed.
+# To scale down, first run `danube-raft members remove` for each pod that will be removed. Afterward, delete the
+# volume claims of those pods, because a removed node does not start again on its old volume.
 #
 # Build the image from the `Containerfile` in this repository, push it to a registry that the cluster can reach, and set
 # `image:` below to its full name:
@@ -70,11 +71,12 @@ spec:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
-            - {name: DANUBE_RAFT_RAFT_LISTEN, value: "0.0.0.0:7650"}
+            # [::] accepts IPv4 and IPv6, and also works on a host without IPv6.
+            - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
             - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "$(POD).danube-raft:7650"}
-            - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "0.0.0.0:7750"}
+            - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
             - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "$(POD).danube-raft:7750"}
-            - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "0.0.0.0:7850"}
+            - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
             - name: DANUBE_RAFT_SEED_NODES
               value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
             - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}

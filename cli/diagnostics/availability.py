@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, fault_reasons, missing_member_reasons
 
+from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
@@ -23,6 +24,7 @@ FSYNC_STUCK_MS = 5_000
 
 _READINESS_HINT = "its log and /ready show what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
+_SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
 _PROBE_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
@@ -54,6 +56,9 @@ def _is_down(node: SurveyedNode) -> bool:
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.member.get("node_id") in find_log_conflicts(survey):
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
+    if node.is_at_connection_limit:
+        text = f"{node.name} rejects new clients because its client port has reached its connection limit"
+        return Finding(PROBLEM, text, CONNECTION_LIMIT_ADVICE)
     is_reachable_by_leader = node.member.get("reachable")
     if not node.client_port_probe:
         return Finding(
@@ -97,7 +102,7 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
         yield Finding(
             PROBLEM,
             f"{node.name}: {first_reason}",
-            "start the missing nodes, or repair the network between the hosts",
+            f"start the missing nodes, or repair the network between the hosts. {_SEED_ADVICE}",
         )
     yield from (_reason_to_finding(node, reason) for reason in other_reasons)
 
@@ -166,7 +171,7 @@ def _diagnose_quorum_loss(
     """
     advice = (
         "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
-        "automatically"
+        f"automatically. {_SEED_ADVICE}"
     )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
@@ -203,7 +208,7 @@ def check_quorum(survey: Survey) -> list[Finding]:
             Finding(
                 PROBLEM,
                 text,
-                "if no election succeeds within seconds, check the network between their Raft ports",
+                f"if no election succeeds within seconds, check the network between their Raft ports. {_SEED_ADVICE}",
             )
         ]
     if tolerable_failure_count:

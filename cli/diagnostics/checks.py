@@ -15,12 +15,12 @@ from .availability import check_nodes, check_quorum
 from .backups import check_backups
 from .certificates import check_certificates
 from .clocks import check_clocks
-from .connections import check_file_descriptors
+from .connections import check_etcd_connections, check_file_descriptors
 from .data_loss import check_data_loss
 from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding
 from .latency import check_fsync_latency, check_round_trips, check_write_latency
 from .memory import check_memory
-from .recent_events import check_elections, check_restarts, check_snapshot_and_digest_jobs
+from .recent_events import check_dropped_log_lines, check_elections, check_restarts, check_snapshot_and_digest_jobs
 from .replicas import check_digests, check_lag, check_learners, check_versions
 from .retention import check_history_retention
 from .space import check_alarms, check_storage_quota
@@ -59,6 +59,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "elections": check_elections,
     "restarts": check_restarts,
     "jobs": check_snapshot_and_digest_jobs,
+    "logging": check_dropped_log_lines,
     "lag": check_lag,
     "disk": check_fsync_latency,
     "round trips": check_round_trips,
@@ -67,6 +68,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "history": check_history_retention,
     "memory": check_memory,
     "descriptors": check_file_descriptors,
+    "etcd port": check_etcd_connections,
     "clocks": check_clocks,
     "versions": check_versions,
     "learners": check_learners,

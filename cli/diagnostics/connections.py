@@ -1,28 +1,49 @@
-"""The `doctor` check for the limits on client connections."""
+"""The `doctor` checks for the limits on client connections."""
 
 from __future__ import annotations
 
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
+WARNING_FRACTION = 0.8
+"""Using more than this fraction of a limit is a warning."""
+CONNECTION_LIMIT_ADVICE = (
+    "find the client that leaks connections (`ss -tnp`), or raise the limit: connections_max, which defaults to half "
+    "of the limit on open files (LimitNOFILE=)"
+)
+
+
+def _check_limit(count: int, limit: int, text: str) -> list[Finding]:
+    if count <= WARNING_FRACTION * limit:
+        return []
+    return [Finding(PROBLEM if count >= limit else WARNING, text, CONNECTION_LIMIT_ADVICE)]
+
 
 def check_file_descriptors(survey: Survey) -> list[Finding]:
-    """Check file descriptor use. A node accepts connections up to half of its descriptor limit."""
-    findings = []
+    """Check the limit of the client port, against which all file descriptors of the kv-server count."""
+    findings, usages = [], []
     for node in survey.nodes_with_diagnostics:
-        open_descriptors, descriptor_limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
-        if open_descriptors > 0.4 * descriptor_limit:
-            findings.append(Finding(
-                PROBLEM if open_descriptors >= descriptor_limit // 2 else WARNING,
-                f"{node.name} has {open_descriptors:,} open file descriptors, and rejects new clients at "
-                f"{descriptor_limit // 2:,}",
-                "find the client that leaks connections (`ss -tnp`), or raise the limit (LimitNOFILE=)",
-            ))  # fmt: skip
-    busiest_node = max(survey.nodes_with_diagnostics, key=lambda node: node.diagnostics["descriptors"], default=None)
-    if busiest_node is None:
+        descriptor_count, descriptors_max = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
+        limit = min(node.diagnostics.get("connections_max") or descriptors_max // 2, descriptors_max)
+        usages.append((descriptor_count, descriptors_max))
+        text = f"{node.name} has {descriptor_count:,} open file descriptors, and rejects new clients at {limit:,}"
+        findings += _check_limit(descriptor_count, limit, text)
+    if not usages:
         return []
-    open_descriptors, descriptor_limit = (
-        busiest_node.diagnostics["descriptors"],
-        busiest_node.diagnostics["descriptors_max"],
-    )
-    return findings_or_ok(findings, f"at most {open_descriptors:,} of {descriptor_limit:,} file descriptors are in use")
+    descriptor_count, descriptors_max = max(usages)
+    return findings_or_ok(findings, f"at most {descriptor_count:,} of {descriptors_max:,} file descriptors are in use")
+
+
+def check_etcd_connections(survey: Survey) -> list[Finding]:
+    """Check the connection limit of the etcd ports."""
+    findings, usages = [], []
+    for node in survey.nodes_with_diagnostics:
+        if limit := node.diagnostics.get("etcd_connections_max"):
+            count = node.diagnostics["etcd_connections"]
+            usages.append((count, limit))
+            text = f"the etcd port of {node.name} has {count:,} connections, and rejects new clients at {limit:,}"
+            findings += _check_limit(count, limit, text)
+    if not usages:
+        return []
+    count, limit = max(usages)
+    return findings_or_ok(findings, f"at most {count:,} of {limit:,} connections are in use")

@@ -1,4 +1,4 @@
-"""The `doctor` checks for recent events: elections, restarts and failed jobs."""
+"""The `doctor` checks for recent events: elections, restarts, failed jobs and dropped log lines."""
 
 from __future__ import annotations
 
@@ -95,4 +95,19 @@ def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
             (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
         )
         if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_EVENT_WINDOW_MS
+    ]
+
+
+def check_dropped_log_lines(survey: Survey) -> list[Finding]:
+    """Report nodes that have recently dropped log lines."""
+    return [
+        Finding(
+            WARNING,
+            f"{node.name} has dropped {drop_count:,} log lines, most recently {format_duration(max(0, age_ms))} ago",
+            "check the program that reads its standard error (journald, the container runtime, a pipe or a terminal), "
+            "or the disk of its log file",
+        )
+        for node in survey.nodes_with_diagnostics
+        if (drop_count := node.diagnostics.get("log_lines_dropped"))
+        and (age_ms := node.diagnostics["wall_ms"] - node.diagnostics["log_dropped_at_ms"]) < RECENT_EVENT_WINDOW_MS
     ]

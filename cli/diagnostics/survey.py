@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.wire.entry import MemberChangeRecord
@@ -43,6 +44,8 @@ class SurveyedNode:
     error: str = ""
     client_port_probe: str = ""
     """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
+    is_at_connection_limit: bool = False
+    """For an unresponsive node without a cluster key: whether it rejects new clients. With a key, admins connect."""
     raft_port_probe: str = ""
     """For a member whose client port refuses connections: the result of probing its Raft port."""
     advertised_port_probe: str = ""
@@ -234,6 +237,9 @@ class Surveyor:
         except DanubeRaftError as error:
             node.error = error.message
             node.client_port_probe = _probe_port(endpoint) if isinstance(error, NoConnection | Timeout) else ""
+            node.is_at_connection_limit = (
+                node.client_port_probe == PORT_OPEN and probe_client_port(endpoint, None) is PortState.CONNECTION_LIMIT
+            )
             return node
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:

@@ -29,8 +29,8 @@ log = logging.getLogger("danube_raft.etcd")
 class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
-    `get_tls_context` returns the context for a new connection, or None for no TLS. `has_capacity` gets the number of
-    accepted connections that have no protocol yet, and returns whether one more may be opened.
+    `get_tls_context` returns the context for a new connection, or None for no TLS. `has_capacity` returns
+    whether one more connection may be opened.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class Listener:
         bound_socket: socket.socket,
         protocol_factory: Callable[[], asyncio.Protocol],
         get_tls_context: Callable[[], ssl.SSLContext | None],
-        has_capacity: Callable[[int], bool],
+        has_capacity: Callable[[], bool],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._socket, self._protocol_factory, self._get_tls_context, self._has_capacity = (
@@ -48,6 +48,8 @@ class Listener:
             has_capacity,
         )
         self._handshake_tasks: set[asyncio.Task[None]] = set()
+        self.pending_protocols: set[asyncio.Protocol] = set()
+        """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
         self._failed_handshake_count = 0
         """Failed handshakes in the current window."""
         bound_socket.setblocking(False)
@@ -77,16 +79,20 @@ class Listener:
                 self._loop.remove_reader(self._socket)
                 self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._resume_accepting)
                 return
-            if self._has_capacity(len(self._handshake_tasks)):
-                self._handshake_tasks.add(self._loop.create_task(self._open_connection(connection, peer)))
+            if self._has_capacity():
+                protocol = self._protocol_factory()
+                self.pending_protocols.add(protocol)
+                self._handshake_tasks.add(self._loop.create_task(self._open_connection(connection, peer, protocol)))
             else:
                 connection.close()
 
-    async def _open_connection(self, connection: socket.socket, peer: tuple[str, int]) -> None:
+    async def _open_connection(
+        self, connection: socket.socket, peer: tuple[str, int], protocol: asyncio.Protocol
+    ) -> None:
         context = self._get_tls_context()
         try:
             await self._loop.connect_accepted_socket(
-                self._protocol_factory,
+                lambda: protocol,
                 connection,
                 ssl=context,
                 ssl_handshake_timeout=limits.PREFACE_TIMEOUT_S if context else None,
@@ -99,6 +105,7 @@ class Listener:
             # This is normal for the TCP health checks of load balancers.
             log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
         finally:
+            self.pending_protocols.discard(protocol)
             self._handshake_tasks.discard(asyncio.current_task())
 
     def _log_failed_handshake(self, peer: tuple[str, int], cause: str) -> None:

@@ -55,7 +55,7 @@ class HttpConnection(asyncio.Protocol):
         self._input_backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._protocol: Http1 | Http2 | None = None
-        self._opened_at = self._writing_paused_at = self._loop.time()
+        self._opened_at = self._writing_paused_at = 0.0
         self._is_writing_paused = False
 
     # ---------------------------------------------------------------- called by asyncio
@@ -63,7 +63,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._port.connections.add(self)
+        self._opened_at = self._writing_paused_at = self._loop.time()
+        self._port.add_connection(self)
         _configure_socket(transport.get_extra_info("socket"))
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
@@ -223,7 +224,7 @@ class GrpcPort:
         self.serve = serve
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
-        self._connections_max = connections_max
+        self.connections_max = connections_max
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
         self._delayed_flush_connections: set[HttpConnection] = set()
@@ -237,8 +238,19 @@ class GrpcPort:
         self._listener = Listener(bound_socket, lambda: HttpConnection(self), tls, self._has_capacity)
         self._enforce_connection_limits()
 
-    def _has_capacity(self, handshake_count: int) -> bool:
-        has_capacity = len(self.connections) + handshake_count < self._connections_max
+    @property
+    def connection_count(self) -> int:
+        """The connections that count against `connections_max`, including those in their TLS handshake."""
+        return len(self.connections) + (0 if self._listener is None else len(self._listener.pending_protocols))
+
+    def add_connection(self, connection: HttpConnection) -> None:
+        """Register a connection that has completed its handshake."""
+        self.connections.add(connection)
+        if self._listener is not None:
+            self._listener.pending_protocols.discard(connection)
+
+    def _has_capacity(self) -> bool:
+        has_capacity = self.connection_count < self.connections_max
         self._rejected_connection_count += not has_capacity
         return has_capacity
 
@@ -268,9 +280,9 @@ class GrpcPort:
         loop = asyncio.get_running_loop()
         if self._rejected_connection_count:
             log.warning(
-                "rejected %d connections on the etcd port: the limit of %d is reached",
+                "rejected %d connections on the etcd port: the limit of %d is reached (connections_max)",
                 self._rejected_connection_count,
-                self._connections_max,
+                self.connections_max,
             )
             self._rejected_connection_count = 0
         self._shed_connections()

@@ -47,6 +47,8 @@ class Boot(NamedTuple):
 
     socket_dir: str = ""
     """The directory of the sockets between the processes."""
+    drop_counter_fd: int | None = None
+    """The inherited eventfd that counts dropped log lines (`system/output.py`)."""
 
     def to_line(self) -> bytes:
         """Encode for a child process, as one line."""
@@ -54,14 +56,14 @@ class Boot(NamedTuple):
 
     @classmethod
     def from_line(cls, line: bytes) -> Self:
-        config, identity, founding, pid, read_only, replaces, keys, socket_dir = codec.unpack_with_maps(
+        config, identity, founding, pid, read_only, replaces, keys, *plain_fields = codec.unpack_with_maps(
             bytes.fromhex(line.decode())
         )
         if keys is not None:
             cluster_keys, secret_key = keys
             keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster_keys), secret_key)
         founding = founding and FoundingRecord(*founding)
-        return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, socket_dir)
+        return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, *plain_fields)
 
 
 def requested_founding_record(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:

@@ -24,6 +24,7 @@ from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system import logs
+from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.node.transport.local_edge import close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
@@ -115,6 +116,10 @@ def main() -> int:
     set_process_name(f"dr-{process_name}".encode())
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
+    if boot.drop_counter_fd is not None:
+        sys.stderr = open_dropping_stream(
+            sys.stderr.fileno(), boot.drop_counter_fd, sys.stderr.encoding, sys.stderr.errors
+        )
     logs.configure(boot.config, process_name, boot.identity.node_id)
     raise_descriptor_limit()
     boot = boot._replace(pid=os.getpid())

@@ -17,7 +17,6 @@ import json
 import logging
 import os
 import secrets
-import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -30,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config, split_address, unknown_variable_warnings
 from danube_raft.config.values import PATH_SETTINGS
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import resolve_for_bind
+from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.rejoin import ensure_identity
@@ -41,6 +40,7 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.system import logs
 from danube_raft.node.system.inherited import reset_inherited_state
+from danube_raft.node.system.output import relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
@@ -136,10 +136,7 @@ def _check_port_is_free(setting_name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
     host, port = split_address(setting_name, resolve_listen_address(address))
     try:
-        family, sockaddr = resolve_for_bind(host, port)
-        with socket.socket(family, socket.SOCK_STREAM) as probe_socket:
-            probe_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe_socket.bind(sockaddr)
+        bind_tcp_socket(host, port).close()
     except OSError as error:
         raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
 
@@ -150,6 +147,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     `application_pipe` closes when the embedding application stops the node or exits.
     """
     os.umask(0o077)
+    log_relay = relay_standard_streams(logs.format_drop_warning)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
     stop_descriptors = (stop_request.descriptor,)
@@ -174,6 +172,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         _check_port_is_free("client_listen", config.client_listen)
         os.chdir(config.data_dir)
         view = NodeView()
+        view.log_relay = log_relay
         with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
             systemd.notify_status("waiting for its seed nodes")
             if ensure_cluster(config, data_dir, stop_descriptors, view, cluster_keys):

@@ -270,11 +270,17 @@ class CertificateStatus(TypedDict, total=False):
     """Why the last reload of the certificates failed; absent if it succeeded."""
 
 
-class EtcdStatus(CertificateStatus, total=False):
-    """The etcd process's report."""
+class EtcdConnections(TypedDict, total=False):
+    """The connections to the etcd port."""
 
     etcd_connections: int
     """Number of open client connections to the etcd port."""
+    etcd_connections_max: int
+    """Number of connections at which the etcd port rejects new clients."""
+
+
+class EtcdStatus(CertificateStatus, EtcdConnections, total=False):
+    """The etcd process's report."""
 
 
 class CoreStatus(ConsensusStatus, KvStatus, total=False):
@@ -358,7 +364,18 @@ class JobFailures(TypedDict, total=False):
     """Unix time in milliseconds of the last failed state digest; absent if none has failed."""
 
 
-class SupervisorDiagnostics(JobFailures, BackupStatus, CertificateStatus, total=False):
+class DroppedLogLines(TypedDict, total=False):
+    """The log lines that the node dropped instead of waiting for their reader."""
+
+    log_lines_dropped: int
+    """Number of log lines that the node has dropped since it started."""
+    log_dropped_at_ms: int
+    """Unix time in milliseconds at which the node last dropped a log line; 0 if it has dropped none."""
+
+
+class SupervisorDiagnostics(
+    DroppedLogLines, EtcdConnections, JobFailures, BackupStatus, CertificateStatus, total=False
+):
     """The part of `diagnostics` that the supervisor provides."""
 
     restarts: int
@@ -391,6 +408,8 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
 
     requests: Sequence[Sequence[float]]
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
+    connections_max: int
+    """The setting `connections_max`; 0 stands for half of `descriptors_max`."""
     user_copies: int
     """Number of keys under `/users/` that are copies of user records."""
     other_users_keys: int

@@ -1,6 +1,6 @@
 """examples/kubernetes.yaml: nodes that start in parallel, behind names that appear late and change their addresses.
 
-Each pod is a node with the settings of the example, on a loopback address of its own instead of 0.0.0.0.
+Each pod is a node with the settings of the example, on a loopback address of its own instead of [::].
 """
 
 import json
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
 PREFIX = "DANUBE_RAFT_"
-WILDCARD_HOST = "0.0.0.0"
+WILDCARD_HOST = "[::]"
 
 
 class Pod(ClusterNode):

@@ -2,50 +2,17 @@
 
 import json
 import socket
-import urllib.error
-import urllib.request
+from contextlib import ExitStack
 
 import pytest
+import zmq
 from certificates import issue, settings
+from node_reports import doctor, get, samples, unready_reasons
 from ports import free_ports
-from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
 from real_node import RealNode, until
 
-from danube_raft import MetadataStore
-from danube_raft_cli.diagnostics.checks import run_checks
-from danube_raft_cli.diagnostics.survey import Surveyor
-
 pytestmark = pytest.mark.process
-
-
-def get(node, path):
-    try:
-        response = urllib.request.urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}{path}", timeout=10)
-    except urllib.error.HTTPError as error:
-        response = error
-    with response:
-        return response.read().decode()
-
-
-def unready_reasons(node):
-    return " ".join(json.loads(get(node, "/ready"))["reasons"])
-
-
-def samples(node):
-    families = text_string_to_metric_families(get(node, "/metrics"))
-    return {
-        (item.name.removeprefix("danube_raft_"), *item.labels.values()): item.value
-        for family in families
-        for item in family.samples
-    }
-
-
-def doctor(*endpoints, timeout_ms=2_000):
-    """The problems and warnings as (check, finding and advice)."""
-    with MetadataStore(list(endpoints), timeout_ms=timeout_ms) as store:
-        results = run_checks(Surveyor(store, ",".join(endpoints)).collect())
-    return [(item.check, f"{item.text} -> {item.step}") for item in results if item.level in ("problem", "warning")]
 
 
 def assert_crash_loop_is_reported(node, expected_text, cause):
@@ -113,3 +80,22 @@ def test_doctor_reports_wrong_client_advertise_although_writes_succeed(tmp_path)
         store.put("/a", 1)
         cluster.until(lambda: reports_both_nodes(good_node.endpoint), "doctor through the correct node")
         cluster.until(lambda: reports_both_nodes(*cluster.endpoints), "doctor through the listening addresses")
+
+
+def test_doctor_names_the_connection_limit_of_both_ports(tmp_path):
+    (etcd_port,) = free_ports(1)
+    node = RealNode(tmp_path / "data", progress_ms=100, connections_max=100, etcd_listen=f"127.0.0.1:{etcd_port}")
+    with node, ExitStack() as connections:
+        for _ in range(100):
+            connection = connections.enter_context(socket.create_connection(("127.0.0.1", etcd_port)))
+            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
+        expected_text = "has 100 connections, and rejects new clients at 100"
+        until(lambda: expected_text in dict(doctor(node.endpoint)).get("etcd port", ""), "the etcd port's limit")
+
+        context = connections.enter_context(zmq.Context())
+        for _ in range(150):
+            connections.enter_context(context.socket(zmq.DEALER)).connect(f"tcp://{node.endpoint}")
+        until(
+            lambda: "reached its connection limit" in dict(doctor(node.endpoint, timeout_ms=300)).get("nodes", ""),
+            "the client port's limit",
+        )

@@ -22,7 +22,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
-from danube_raft.client.core.keyring import Keyring
+from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
 
@@ -186,13 +186,13 @@ class AsyncChannel:
             )
 
     def _on_handshake_diagnosed(
-        self, parked_calls: list[PendingCall], auth_failure_future: asyncio.Future[str]
+        self, parked_calls: list[PendingCall], diagnosis: asyncio.Future[HandshakeFailure]
     ) -> None:
-        auth_failure = ""
+        failure = UNKNOWN_FAILURE
         try:
-            auth_failure = auth_failure_future.result()
+            failure = diagnosis.result()
         finally:
-            self.multiplexer.resume(parked_calls, auth_failure)
+            self.multiplexer.resume(parked_calls, failure)
             self.set_timer()
 
     def close(self) -> asyncio.Future[None]:

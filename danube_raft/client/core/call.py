@@ -118,6 +118,7 @@ class Call:
         "_lock_wait_deadline",
         "_node_specific_failovers",
         "_op",
+        "_port_failure",
         "_serial",
         "_session",
         "_single_attempt",
@@ -199,7 +200,7 @@ class Call:
         """The number of failovers caused by rejections that may be specific to one node."""
         self._auth_failed_endpoints: tuple[int, ...] = ()
         """The endpoint index of each rejection of the access key."""
-        self._auth_failure = ""
+        self._auth_failure = self._port_failure = ""
         """The reason for the last rejection of the access key."""
         self._last_error: errors.DanubeRaftError | None = None
 
@@ -249,14 +250,19 @@ class Call:
         self._unsettled_request_ids += (self._current_request_id,)
         self.wait_until = min(max(now, self._lock_wait_deadline) + self._attempt_timeout_ms, self._deadline)
 
-    def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "") -> None:
+    def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
 
-        `auth_failure` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to
+        The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
         """
         if not self._current_request_id or self._endpoints.addresses[self._endpoint_index] != endpoint:
             return
+        if port_failure:
+            self._port_failure = port_failure
+            # During a key rotation, this endpoint may have failed the handshake with the client's other key.
+            if set(self._auth_failed_endpoints) == {self._endpoint_index}:
+                self._auth_failure = ""
         if not auth_failure or self._record_auth_failure(auth_failure):
             self._endpoints.mark_down(self._endpoint_index, now)
         self._rotate_endpoint()
@@ -452,8 +458,8 @@ class Call:
         # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
         hint = "" if self._endpoints.has_responded else "; check that the endpoints are client ports"
         if not self._endpoint_by_request_id:
-            dns_failure = describe_dns_failures(self._endpoints.addresses)
-            hint = f": {dns_failure}" if dns_failure else hint and f"{hint} of running nodes"
+            cause = self._port_failure or describe_dns_failures(self._endpoints.addresses)
+            hint = f": {cause}" if cause else hint and f"{hint} of running nodes"
             return errors.NoConnection(
                 f"no connection to {endpoint_list} {timeout_text}; the request was not sent{hint}"
             )

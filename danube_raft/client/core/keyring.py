@@ -7,29 +7,23 @@ While the cluster key is being rotated, a key file has two lines, and each node 
 therefore remembers which key to use next for each endpoint. After a rejection it also reloads the key file, so that a
 running application does not need a restart.
 
-A port usually rejects a client by closing the connection, for which ZeroMQ reports no reason. A stopping node, or a
-proxy without a backend, also closes the connection, and only in those cases can a retry help. To distinguish them, the
-keyring opens another connection and reads the port's mechanism.
-
-A node at its connection limit also closes a new connection without a reason. It does so only after authenticating
-itself, and still rejects an unknown key with a reason. To detect this case, the keyring connects again with a random
-key.
+A port usually rejects a client by closing the connection, for which ZeroMQ reports no reason. A node that is stopping,
+hung or at its connection limit also closes the connection, and only in those cases can a retry help. `port_probe.py`
+distinguishes the causes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import socket
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import zmq
 from zmq.utils import z85
 
 from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
+from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.wire import credentials
@@ -40,16 +34,24 @@ KEY_ENV_VAR = "DANUBE_RAFT_KEY"
 KEY_FILE_ENV_VAR = "DANUBE_RAFT_KEY_FILE"
 DEFAULT_KEY_FILE = os.path.expanduser("~/.config/danube-raft/key")  # noqa: PTH111 -- `Path` fails for a user without a home
 
-GREETING_TIMEOUT_MS = 200
-"""How long to wait for a port's greeting. It can be short, because the port has just accepted a connection."""
-_ZMTP_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
-"""The start of a ZMTP 3.0 greeting. The peer's greeting has its mechanism at `_GREETING_MECHANISM_SLICE`."""
-_GREETING_MECHANISM_SLICE = slice(12, 32)
-HANDSHAKE_FAILED_EVENTS = (
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-)
 _ZAP_STATUS_UNKNOWN_KEY = 400
 """The status with which a node rejects an unknown access key (ZAP, RFC 27)."""
+_PORT_FAILURES = {
+    PortState.HUNG: "accepts connections but does not respond, so the node may be hung or overloaded",
+    PortState.CONNECTION_LIMIT: "rejects new clients because it has reached its connection limit (connections_max)",
+}
+
+
+class HandshakeFailure(NamedTuple):
+    """Why a handshake failed. At most one field is set; none if the cause is unknown."""
+
+    auth_failure: str = ""
+    """Why the port does not accept this client's access key, or its lack of one."""
+    port_failure: str = ""
+    """Why the port accepts no new client now. A retry may succeed."""
+
+
+UNKNOWN_FAILURE = HandshakeFailure()
 
 
 class CurveKey(NamedTuple):
@@ -96,73 +98,48 @@ class Keyring:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
         return self._next_key_by_endpoint.get(endpoint, self._curve_keys[0])
 
-    def diagnose_handshake(self, endpoint: str, address: str, key: CurveKey | None, zap_status: int) -> str:
-        """Return why the handshake with this key failed, or an empty string if a retry may succeed.
+    def diagnose_handshake(
+        self, endpoint: str, address: str, key: CurveKey | None, zap_status: int
+    ) -> HandshakeFailure:
+        """Return why the handshake with this key failed.
 
         If the node's `zap_status` is 0, this method probes the literal `address` and may block briefly.
         """
+        port_state = PortState.UNKNOWN if zap_status else probe_client_port(address, key and key.server)
+        if port_state in _PORT_FAILURES:
+            return HandshakeFailure(port_failure=f"{endpoint} {_PORT_FAILURES[port_state]}")
         if zap_status == _ZAP_STATUS_UNKNOWN_KEY:
             reason = (
                 f"rejected the access key ({self._key_source}): it was removed, or belongs to another cluster; "
                 "an admin can generate a new key: danube-raft user key add USER HOLDER"
             )
         else:
-            reason = "" if zap_status else self._describe_auth_mismatch(address, key)
+            reason = self._describe_auth_mismatch(port_state)
         if not reason:
-            return ""
+            return UNKNOWN_FAILURE
         with contextlib.suppress(ConfigInvalid):
             user_keys, _ = load_keys(*self._load_keys_args)
             self._curve_keys = self._to_curve_keys(user_keys) or self._curve_keys
         keys = self._curve_keys
         self._next_key_by_endpoint[endpoint] = keys[(keys.index(key) + 1) % len(keys)] if key in keys else keys[0]
-        return f"{endpoint} {reason}"
+        return HandshakeFailure(auth_failure=f"{endpoint} {reason}")
 
-    def _describe_auth_mismatch(self, address: str, key: CurveKey | None) -> str:
-        mechanism = _probe_security_mechanism(address)
-        if mechanism == b"CURVE" and key is None:
+    def _describe_auth_mismatch(self, port_state: PortState) -> str:
+        if port_state is PortState.REQUIRES_KEY:
             return f"requires an access key: set {KEY_FILE_ENV_VAR} or --key-file"
-        if mechanism == b"CURVE" and key is not None and not _rejects_unknown_key(address, key.server):
+        if port_state is PortState.OTHER_SERVER_KEY:
             return (
                 f"failed to authenticate as a node of the cluster that {self._key_source} is for: check that this is a "
                 "client port (default 7750), not a Raft port (7650). Otherwise the access key belongs to another "
                 "cluster, or the cluster key was rotated; an admin can generate a new one: danube-raft user key add "
                 "USER HOLDER"
             )
-        if mechanism == b"NULL" and key is not None:
+        if port_state is PortState.UNENCRYPTED:
             return (
                 f"does not use access keys, but this client has one ({self._key_source}) and will not connect "
                 f"unencrypted; to use none, set {KEY_FILE_ENV_VAR} or --key-file to ''"
             )
         return ""
-
-
-def _probe_security_mechanism(address: str) -> bytes:
-    """Return the ZMTP mechanism of a port (`CURVE` or `NULL`), or empty bytes if no node responds."""
-    host, _, port = address.rpartition(":")
-    greeting = b""
-    with contextlib.suppress(OSError):
-        socket_address = host.strip("[]"), int(port)
-        with socket.create_connection(socket_address, GREETING_TIMEOUT_MS / 1000) as connection:
-            connection.sendall(_ZMTP_GREETING)
-            while len(greeting) < _GREETING_MECHANISM_SLICE.stop and (
-                chunk := connection.recv(_GREETING_MECHANISM_SLICE.stop)
-            ):
-                greeting += chunk
-    return greeting[_GREETING_MECHANISM_SLICE].rstrip(b"\0")
-
-
-def _rejects_unknown_key(address: str, server_key: bytes) -> bool:
-    """Whether the port rejects a random key as unknown, which only a port with the key `server_key` can do."""
-    with zmq.Context() as context, context.socket(zmq.DEALER) as probe_socket:
-        probe_socket.linger = 0
-        probe_socket.ipv6 = address.startswith("[")
-        probe_socket.curve_publickey, probe_socket.curve_secretkey = zmq.curve_keypair()
-        probe_socket.curve_serverkey = server_key
-        with probe_socket.get_monitor_socket(HANDSHAKE_FAILED_EVENTS) as monitor:
-            probe_socket.connect(f"tcp://{address}")
-            event = monitor.poll(GREETING_TIMEOUT_MS) and int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
-            probe_socket.disable_monitor()
-        return event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
 
 
 def load_keys(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str]:

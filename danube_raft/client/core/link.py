@@ -31,8 +31,9 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import zmq
 import zmq.backend
 
-from danube_raft.client.core.keyring import HANDSHAKE_FAILED_EVENTS, CurveKey, Keyring
+from danube_raft.client.core.keyring import CurveKey, HandshakeFailure, Keyring
 from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
 from danube_raft.net import enable_keepalive, is_ip_address, resolve_in_background
@@ -63,7 +64,7 @@ _MONITOR_EVENT_STRUCT = struct.Struct("=hi")
 
 Connect: TypeAlias = Callable[[str], "Link"]
 """Opens a link to an endpoint."""
-HandshakeDiagnosis: TypeAlias = Callable[[], str]
+HandshakeDiagnosis: TypeAlias = Callable[[], HandshakeFailure]
 """Diagnoses a failed handshake (`Keyring.diagnose_handshake`). It may block briefly."""
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 
 from danube_raft.client.core.call import Call
+from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Link, now_ms
 from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
@@ -145,13 +146,13 @@ class Multiplexer:
             pending.is_parked = True
         return parked_calls
 
-    def resume(self, parked_calls: list[PendingCall], auth_failure: str = "") -> None:
-        """Start the next attempt of each parked call. `auth_failure` is why the handshake failed, if it did."""
+    def resume(self, parked_calls: list[PendingCall], failure: HandshakeFailure = UNKNOWN_FAILURE) -> None:
+        """Start the next attempt of each parked call. `failure` is why the handshake failed, if it did."""
         now = now_ms()
         for pending in parked_calls:
             pending.is_parked = False
             if pending.call_id in self.pending_calls:
-                self._on_unreachable(pending, now, auth_failure)
+                self._on_unreachable(pending, now, failure)
 
     @property
     def wake_at(self) -> float:
@@ -179,7 +180,7 @@ class Multiplexer:
                 self._schedule_timer(pending, pending.due_at)
             elif pending.queue is not None:
                 self._dequeue(pending)
-                self._on_unreachable(pending, now, "")
+                self._on_unreachable(pending, now, UNKNOWN_FAILURE)
             else:
                 self._advance_call(pending, now)
 
@@ -221,9 +222,9 @@ class Multiplexer:
         pending.queue[pending] = body
         self._schedule_timer(pending, connect_deadline)
 
-    def _on_unreachable(self, pending: PendingCall, now: float, auth_failure: str) -> None:
+    def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
         try:
-            pending.call.on_unreachable(pending.endpoint, now, auth_failure)
+            pending.call.on_unreachable(pending.endpoint, now, *failure)
         except DanubeRaftError as error:
             self._complete_call(pending, error)
         else:

@@ -199,7 +199,7 @@ class WatchConnection:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
         if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
             diagnose_handshake = link.prepare_diagnosis()
-            auth_failure = (yield diagnose_handshake) if diagnose_handshake else ""
+            auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
 
     def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:

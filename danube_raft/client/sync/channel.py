@@ -19,6 +19,7 @@ import zmq
 
 from danube_raft.client.core.call import Attempt, Call
 from danube_raft.client.core.claim_lock import ClaimLock
+from danube_raft.client.core.keyring import UNKNOWN_FAILURE
 from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
@@ -138,7 +139,8 @@ class Channel:
                 diagnose_handshake = link.prepare_diagnosis()
                 self._close_link(link.endpoint)
                 multiplexer.resume(
-                    multiplexer.park(link.endpoint), run_shielded(diagnose_handshake) if diagnose_handshake else ""
+                    multiplexer.park(link.endpoint),
+                    run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE,
                 )
         multiplexer.expire(now)
         return is_wake_fd_readable
@@ -215,7 +217,8 @@ class Channel:
         if link.is_lost:
             diagnose_handshake = link.prepare_diagnosis()
             self._close_link(endpoint)
-        call.on_unreachable(endpoint, now_ms(), run_shielded(diagnose_handshake) if diagnose_handshake else "")
+        failure = run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE
+        call.on_unreachable(endpoint, now_ms(), *failure)
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None and (body := link.receive(is_readable)) is not None:

@@ -76,7 +76,7 @@ class Bootstrap(Handler):
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
-        self._seeds = Seeds(config.seed_nodes, self._own_member, has_cluster_key=bool(config.cluster_key_file))
+        self._seeds = Seeds(config.seed_nodes, self._own_member, bool(config.cluster_key_file), config.raft_listen)
         self._should_join = config.join and not config.cluster_key_file
         self._founding_record: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.config import is_address
-from danube_raft.net import describe_dns_failures
+from danube_raft.config import WILDCARD_HOSTS, is_address
+from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
 from danube_raft.wire.entry import VOTER, Member
 from danube_raft.wire.peer import NodeInfo
@@ -64,7 +64,10 @@ class Seed:
 class Seeds:
     """All seeds of the node `own_member`, in the order of its configuration."""
 
-    def __init__(self, addresses: tuple[str, ...], own_member: Member, has_cluster_key: bool = False) -> None:
+    def __init__(
+        self, addresses: tuple[str, ...], own_member: Member, has_cluster_key: bool = False, listen_address: str = ""
+    ) -> None:
+        self._listen_address = listen_address
         self.addresses = addresses
         self._cluster_key_hint = ", with the same cluster key as this node" if has_cluster_key else ""
         self._own_member = own_member
@@ -136,10 +139,10 @@ class Seeds:
         reasons = []
         silent_addresses = [seed.address for seed in self.others if not seed.has_recent_reply(now)]
         if silent_addresses:
-            dns_failure = describe_dns_failures(silent_addresses)
+            cause = self._describe_family_mismatch(silent_addresses) or describe_dns_failures(silent_addresses)
             reasons.append(
                 f"waiting for {_join_with_and(silent_addresses)} to "
-                f"respond{f': {dns_failure}' if dns_failure else self._cluster_key_hint}"
+                f"respond{f': {cause}' if cause else self._cluster_key_hint}"
             )
         elif len(self.others) == len(self._seeds):
             reasons.append(
@@ -159,6 +162,17 @@ class Seeds:
             if not (is_address(info.raft_addr) and is_address(info.client_addr))
         ]
         return reasons + self._describe_duplicate_addresses()
+
+    def _describe_family_mismatch(self, silent_addresses: list[str]) -> str:
+        """Explain that nodes which listen as this node does cannot reach each other over IPv6; empty if they can."""
+        host, _, port = self._listen_address.rpartition(":")
+        ipv6_address = next(filter(is_ipv6_only, (self._own_member.raft_addr, *silent_addresses)), None)
+        if host not in WILDCARD_HOSTS or host == "[::]" or ipv6_address is None:
+            return ""
+        return (
+            f"{ipv6_address} is reachable only over IPv6, but raft_listen = {self._listen_address} accepts only IPv4: "
+            f"on all nodes, set raft_listen to [::]:{port}, and use [::] in the other *_listen settings too"
+        )
 
     def _describe_duplicate_addresses(self) -> list[str]:
         """Seeds that lead to the same node, and nodes that advertise the same address."""

@@ -33,7 +33,8 @@ PROBE_INTERVAL_MS = 1_000
 SEED_PROBE_INTERVAL_MS = 5_000
 JOIN_INTERVAL_MS = 100
 REJOIN_HINT = (
-    "To add this host again, move its data directory away and restart the node; it logs the command that adds it"
+    "To add this host again, move its data directory away and restart the node; it logs the command that adds it. "
+    "On Kubernetes, delete the pod's volume claim and the pod"
 )
 
 log = logging.getLogger("danube_raft.members")

@@ -24,15 +24,16 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
-from danube_raft.node.handler import PROCESSES, SUPERVISOR
+from danube_raft.node.embed.log_queue import LogQueue
+from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, drain
 from danube_raft.node.wiring import build_handler
-from danube_raft.wire.local import Ready, StatusReport, Stop
-from danube_raft.wire.status import ProcessStatus
+from danube_raft.wire.local import Ready, StatusReport, Stop, SupervisorReport
+from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 THREAD_JOIN_TIMEOUT_S = 10
 _HANDLER_BUILD_LOCK = threading.Lock()
@@ -83,6 +84,8 @@ class ThreadedNode:
             self._stop_signal_read_socket.close()
 
     def _run(self) -> None:
+        log_queue = LogQueue()
+        log_queue.attach_thread()
         try:
             check_libzmq()
             cluster_keys = read_cluster_keys(self._config)
@@ -90,28 +93,29 @@ class ThreadedNode:
                 if ensure_cluster(
                     self._config, data_dir, (self._stop_signal_read_socket.fileno(),), cluster_keys=cluster_keys
                 ):
-                    self._serve(next_boot(self._config, data_dir, cluster_keys))
+                    self._serve(next_boot(self._config, data_dir, cluster_keys), log_queue)
                     for error in self._errors:
                         if isinstance(error, RaftStateLost):
                             assign_new_id(self._config, data_dir, error.message)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)
         finally:
+            log_queue.close()
             self._startup_finished.set()
 
-    def _serve(self, boot: Boot) -> None:
+    def _serve(self, boot: Boot, log_queue: LogQueue) -> None:
         context, identity = open_context(), boot.identity
         edge_address = inproc_address(f"node-{identity.node_id}")
         edges = {
             name: LocalEdge(context, edge_address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES
         }
         for name in PROCESSES:
-            arguments = (name, boot, context)
+            arguments = (name, boot, context, log_queue)
             thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}")
             thread.daemon = True
             thread.start()
             self._threads.append(thread)
-        self._monitor(edges)
+        self._monitor(edges, log_queue)
         for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
             # A thread that has exited cannot receive the message, but the others must still be stopped.
             with contextlib.suppress(Fatal):
@@ -121,13 +125,14 @@ class ThreadedNode:
             edge.close()
         close_context(context)
 
-    def _monitor(self, edges: dict[str, LocalEdge]) -> None:
+    def _monitor(self, edges: dict[str, LocalEdge], log_queue: LogQueue) -> None:
         """Wait until the application stops the node or a thread exits."""
         poller = zmq.Poller()
         poller.register(self._stop_signal_read_socket.fileno(), zmq.POLLIN)
         for edge in edges.values():
             poller.register(edge.socket, zmq.POLLIN)
         unready_processes, applied_index = set(PROCESSES), 0
+        sent_drops = log_queue.drops
         while all(thread.is_alive() for thread in self._threads):
             events = dict(poller.poll(self._config.progress_ms))
             for edge in edges.values():
@@ -141,10 +146,16 @@ class ThreadedNode:
                             self._record_progress()
             if not unready_processes:
                 self._startup_finished.set()
+                if sent_drops != log_queue.drops:
+                    sent_drops = log_queue.drops
+                    # If the thread has exited, the loop ends.
+                    with contextlib.suppress(Fatal):
+                        edges[KV].send([SupervisorReport(cast("SupervisorDiagnostics", sent_drops))])
             if self._stop_signal_read_socket.fileno() in events:
                 return
 
-    def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any]) -> None:
+    def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any], log_queue: LogQueue) -> None:
+        log_queue.attach_thread()
         endpoints: dict[str, Endpoint] = {}
         edge_address = inproc_address(f"node-{boot.identity.node_id}")
         network_zmq_context: zmq.Context[Any] = zmq.Context()
@@ -160,6 +171,8 @@ class ThreadedNode:
                     False,
                     on_progress=self._record_progress,
                 )
+            # Building the handler has imported more modules with loggers.
+            log_queue.attach_thread()
             with contextlib.closing(handler):
                 Loop(handler, endpoints, self._config).run()
         except Fatal as error:

@@ -7,13 +7,12 @@ import contextlib
 import gc
 import os
 import resource
-import socket
 import sys
 
 from danube_raft.config import split_address
 from danube_raft.errors import DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.net import resolve_for_bind
+from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
 from danube_raft.node.etcd.scrapes import MetricsFetcher
@@ -102,7 +101,8 @@ class _EtcdProcess:
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._grpc_port.listen(bind_socket(config.etcd_listen), self._certificates.context_for_connection)
+            bound_socket = bind_tcp_socket(*split_address("etcd_listen", config.etcd_listen))
+            await self._grpc_port.listen(bound_socket, self._certificates.context_for_connection)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
@@ -142,17 +142,9 @@ class _EtcdProcess:
         while True:
             self._progress_report_count += 1
             status: EtcdStatus = {
-                "etcd_connections": len(self._grpc_port.connections),
+                "etcd_connections": self._grpc_port.connection_count,
+                "etcd_connections_max": self._grpc_port.connections_max,
                 **self._certificates.report,
             }
             self._supervisor_edge.send([ProgressReport(self._progress_report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)
-
-
-def bind_socket(address: str) -> socket.socket:
-    """Return a socket bound to this address, which may contain a host name. Raises OSError."""
-    family, socket_address = resolve_for_bind(*split_address("etcd_listen", address))
-    bound_socket = socket.socket(family)
-    bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    bound_socket.bind(socket_address)
-    return bound_socket

@@ -159,6 +159,7 @@ class StatusService(Service):
                 **self.supervisor_diagnostics,
                 **self._host.facts(),
                 **self._count_keys_under_users_prefix(),
+                "connections_max": self._replica.config.connections_max,
                 "requests": self._activity_samples.report(now),
             }
             for request in requests:

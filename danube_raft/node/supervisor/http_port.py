@@ -29,7 +29,7 @@ from typing import Any
 
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
-from danube_raft.net import resolve_for_bind
+from danube_raft.net import bind_tcp_socket
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
@@ -47,7 +47,6 @@ class HealthPort(ThreadingMixIn, TCPServer):
     """The HTTP server. It listens from construction, with one accept thread and one thread per connection."""
 
     daemon_threads = True
-    allow_reuse_address = True
     request_queue_size = 2 * CONNECTIONS_MAX
 
     def __init__(self, config: Config, view: NodeView) -> None:
@@ -61,8 +60,11 @@ class HealthPort(ThreadingMixIn, TCPServer):
         host, port = split_address("health_listen", address)
         self.exposes_reasons_and_metrics = config.health_open or is_loopback(host)
         try:
-            self.address_family, sockaddr = resolve_for_bind(host, port)
-            super().__init__(sockaddr, _RequestHandler)
+            super().__init__((host, port), _RequestHandler, bind_and_activate=False)
+            self.socket.close()
+            self.socket = bind_tcp_socket(host, port)
+            self.server_address = self.socket.getsockname()
+            self.server_activate()
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "

@@ -64,6 +64,7 @@ GAUGES = {
     },
     ETCD: {
         "etcd_connections": "Number of open client connections to the etcd port.",
+        "etcd_connections_max": "Number of connections at which the etcd port rejects new clients.",
         "etcd_certificate_expiry_seconds": (
             "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds."
         ),
@@ -99,7 +100,8 @@ COUNTERS = {
     SUPERVISOR: {
         "backups_failed": (
             "Number of scheduled backups that failed on this node. Failed backups are retried automatically."
-        )
+        ),
+        "log_lines_dropped": "Number of log lines that were dropped because standard error did not accept them.",
     },
     KV: {
         "requests": "Number of client requests received by this node.",
@@ -155,7 +157,7 @@ class NodeCollector(Collector):
         return [*native_metrics.values(), *derive_etcd_metrics(native_metrics)]
 
     def _backup_report(self) -> dict[str, object]:
-        """The supervisor's own report: the backup status, and the metrics derived from it."""
+        """The backup status, and the metrics derived from it."""
         status = self._view.backup
         if not status:
             return {}
@@ -176,7 +178,8 @@ class NodeCollector(Collector):
             METRIC_PREFIX + "digest_differs", digest_mismatch_help_text, value=int(bool(digest_mismatch_description))
         )
         yield _alarm_metric(reports.get(KV, {}))
-        reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backup_report()}
+        supervisor_report = {**self._backup_report(), **self._view.dropped_log_lines()}
+        reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: supervisor_report}
         for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
             for process, help_texts in metrics.items():
                 report = reports_by_process.get(process, {})

@@ -181,6 +181,8 @@ class Supervisor:
         identity = boot.identity
         clear_run_dir(self._data_dir.path / RUN_DIR)
         boot = boot._replace(socket_dir=choose_socket_dir(Path(RUN_DIR)))
+        if self._view.log_relay is not None:
+            boot = boot._replace(drop_counter_fd=self._view.log_relay.drop_counter_fd)
         self._etcd_process.boot = boot
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, self._watchdog_ms_by_process[name]))
@@ -204,12 +206,14 @@ class Supervisor:
         return child
 
     def _spawn(self, name: str) -> subprocess.Popen[bytes]:
+        log_relay = self._view.log_relay
         return subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
             [sys.executable, "-P", "-m", "danube_raft.node.process", name, self._config.data_dir],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
+            stderr=None if log_relay is None else log_relay.fd,
             cwd=self._config.data_dir,
-            pass_fds=(self._data_dir.lock_fd,),
+            pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
             process_group=0,
         )
 

@@ -11,10 +11,13 @@ from typing import NamedTuple
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
+from danube_raft.node.system.output import OutputRelay
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.status import (
     BackupStatus,
     CertificateStatus,
+    DroppedLogLines,
+    EtcdConnections,
     JobFailures,
     ProcessStatus,
     SupervisorDiagnostics,
@@ -93,6 +96,8 @@ class NodeView:
         self._last_job_failure_times: JobFailures = {}
         self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
+        self.log_relay: OutputRelay | None = None
+        """Receives the log lines of all processes. If None, they write to the supervisor's standard error."""
         self.wait_reason: Callable[[], str] = str
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
 
@@ -151,7 +156,21 @@ class NodeView:
             **self._last_job_failure_times,
             **self.backup,
             **self._certificate_status(),
+            **self._etcd_connections(),
+            **self.dropped_log_lines(),
         }
+
+    def dropped_log_lines(self) -> DroppedLogLines:
+        """The log lines that all processes of the node have dropped."""
+        return {} if self.log_relay is None else self.log_relay.read_drops()
+
+    def _etcd_connections(self) -> EtcdConnections:
+        status: EtcdConnections = {}
+        for process in self.etcd:
+            for name in ("etcd_connections", "etcd_connections_max"):
+                if name in process.report:
+                    status[name] = process.report[name]
+        return status
 
     def _certificate_status(self) -> CertificateStatus:
         """The certificate keys of the etcd process's report that have a value."""

@@ -5,6 +5,7 @@ message and the event's `fields`. Callers pass the fields as `extra={"fields": {
 structured form. A traceback is a field in JSON, and follows its line in text.
 
 Stack dumps of a stalled process have another format, because `faulthandler` writes them without running Python code.
+`output.py` ensures that writing a line never blocks.
 """
 
 from __future__ import annotations
@@ -68,6 +69,15 @@ def configure(config: Config, process: str, node_id: int = 0) -> None:
     root_logger.setLevel(config.log_level.upper())
     if as_json:
         sys.excepthook = _log_uncaught
+
+
+def format_drop_warning(line_count: int) -> str:
+    """Return the log line that reports dropped lines. It bypasses the queue that they did not fit into."""
+    message = f"dropped {line_count} log lines because the reader of standard error was too slow or had exited"
+    record = log.makeRecord(
+        log.name, logging.WARNING, "", 0, message, (), None, extra={"fields": {"dropped_lines": line_count}}
+    )
+    return logging.getLogger("danube_raft").handlers[0].format(record) + "\n"
 
 
 LINES_PER_WINDOW_MAX = 5

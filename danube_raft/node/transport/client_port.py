@@ -14,7 +14,15 @@ import zmq
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_address
 from danube_raft.errors import NoConnection, PortInUse, Timeout
-from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, lookup, resolve
+from danube_raft.net import (
+    can_bind_ipv6,
+    describe_dns_failures,
+    enable_keepalive,
+    is_ip_address,
+    lookup,
+    resolve,
+    resolve_wildcard,
+)
 from danube_raft.node.handler import (
     SUPERUSER,
     ClientDisconnected,
@@ -82,13 +90,16 @@ def local_address(address: str) -> str:
     """Return the address at which local clients reach a port that listens at `address`: loopback for a wildcard."""
     host, port = split_address("", address)
     if host in WILDCARD_HOSTS:
-        host = "[::1]" if host == "[::]" else "127.0.0.1"
+        host = "[::1]" if host == "[::]" and can_bind_ipv6("::1") else "127.0.0.1"
     return f"{host}:{port}"
 
 
 def resolve_listen_address(address: str) -> str:
     """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
-    if split_address("", address)[0] in WILDCARD_HOSTS or is_ip_address(address):
+    host, port = split_address("", address)
+    if host in WILDCARD_HOSTS:
+        return f"{resolve_wildcard(host)}:{port}"
+    if is_ip_address(address):
         return address
     return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
 

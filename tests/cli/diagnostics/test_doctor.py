@@ -66,6 +66,8 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
 @pytest.mark.parametrize(
     ("part", "fault", "check", "level", "expected_text"),
     [
+        ("diagnostics", {"connections_max": 30}, "descriptors", "problem", "rejects new clients at 30"),
+        ("diagnostics", {"etcd_connections": 9, "etcd_connections_max": 10}, "etcd port", "warning", "at 10"),
         ("diagnostics", {"syncs": [(0, 10, 1_500, 400)]}, "disk", "problem", "takes 150 ms"),
         (
             "diagnostics",

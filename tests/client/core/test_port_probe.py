@@ -1,0 +1,95 @@
+"""A client tells a hung node, a connection limit and a wrong cluster key apart, on a real port."""
+
+import secrets
+import threading
+from collections import Counter
+from contextlib import closing, contextmanager
+
+import pytest
+import zmq
+from cluster_keys import ClusterKeys
+from ports import free_ports
+from real_node import until
+
+from danube_raft import MetadataStore
+from danube_raft.client.core.keyring import Keyring
+from danube_raft.client.core.port_probe import PortState, probe_client_port
+from danube_raft.config import Config
+from danube_raft.errors import NoConnection
+from danube_raft.node.handler import OpenPort
+from danube_raft.node.transport import authenticator
+from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
+from danube_raft.node.transport.client_port import ClientPort
+from danube_raft.wire.credentials import NodeKeys
+
+
+@contextmanager
+def client_port(keys, is_hung=False, connections_max=0):
+    """Yield the address of a port. Its authenticator runs in a thread, unless the node is hung."""
+    address, is_stopping = f"127.0.0.1:{free_ports(1)[0]}", threading.Event()
+    node_keys = keys and NodeKeys((keys.cluster,), secrets.token_bytes(32))
+    limit = ConnectionLimit(connections_max)
+
+    def authenticate():
+        while not is_hung and not is_stopping.is_set():
+            if guard.socket.poll(10):
+                guard.receive()
+
+    with (
+        zmq.Context() as context,
+        closing(Authenticator(context, Counter(), lambda key: not key, AUTHENTICATION_FAILURE, limit)) as guard,
+        closing(ClientPort(context, Config(client_listen=address), Counter(), node_keys)) as port,
+    ):
+        port.send([OpenPort()])
+        thread = threading.Thread(target=authenticate)
+        thread.start()
+        try:
+            yield address
+        finally:
+            is_stopping.set()
+            thread.join()
+
+
+def admin_key_file(path):
+    keys = ClusterKeys(path.with_suffix(".cluster"))
+    return keys, keys.write_admin(path)
+
+
+@pytest.mark.parametrize(
+    ("is_encrypted", "fault", "expected_state"),
+    [
+        (False, {}, PortState.UNKNOWN),
+        (False, {"is_hung": True}, PortState.HUNG),
+        (False, {"connections_max": 1}, PortState.CONNECTION_LIMIT),
+        (True, {"is_hung": True}, PortState.HUNG),
+        (True, {"connections_max": 1}, PortState.CONNECTION_LIMIT),
+    ],
+)
+def test_probe_finds_the_state_of_the_port(tmp_path, is_encrypted, fault, expected_state):
+    keys, key_file = admin_key_file(tmp_path / "keys")
+    server_key = Keyring(key_file=key_file).key_for_endpoint("").server if is_encrypted else None
+    with client_port(keys if is_encrypted else None, **fault) as address:
+        states = []
+        until(lambda: states.append(probe_client_port(address, server_key)) or expected_state in states, "the state")
+    # A slow machine may make a port look hung, or make a probe time out.
+    assert set(states) <= {expected_state, PortState.HUNG, PortState.UNKNOWN}
+
+
+def test_key_of_another_cluster_is_recognized_on_a_hung_node(tmp_path):
+    (keys, _), (_, other_key_file) = admin_key_file(tmp_path / "a"), admin_key_file(tmp_path / "b")
+    server_key = Keyring(key_file=other_key_file).key_for_endpoint("").server
+    with client_port(keys, is_hung=True) as address:
+        until(lambda: probe_client_port(address, server_key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
+
+
+def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path, monkeypatch):
+    monkeypatch.setattr(authenticator, "HANDSHAKE_TIMEOUT_MS", 800)
+    keys, key_file = admin_key_file(tmp_path / "keys")
+
+    def error_message():
+        with MetadataStore(address, key_file=key_file, timeout_ms=1_500) as store, pytest.raises(NoConnection) as error:
+            store.get("/a")
+        return error.value.message
+
+    with client_port(keys, is_hung=True) as address:
+        until(lambda: "does not respond" in error_message(), "the diagnosis")
