@@ -4,7 +4,7 @@
 FROM docker.io/library/python:3.13 AS build
 COPY . /source
 RUN python -m venv --without-pip /opt/danube-raft
-RUN pip --python /opt/danube-raft install --no-cache-dir --constraint /source/constraints.txt '/source[etcd]'
+RUN pip --python /opt/danube-raft install --no-cache-dir --constraint /source/constraints.txt '/source[etcd,s3,age]'
 
 FROM docker.io/library/python:3.13-slim
 COPY --from=build /opt/danube-raft /opt/danube-raft

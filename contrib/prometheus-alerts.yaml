@@ -152,6 +152,14 @@ groups:
           summary: "{{ $labels.instance }} cannot compute a digest, so its state is not compared with other nodes"
           description: The node's log shows the cause. Check its memory.
 
+      - alert: DanubeRaftBackupFails
+        expr: increase(danube_raft_backups_failed_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled backups of {{ $labels.instance }} have been failing for 10 minutes"
+          description: Run `danube-raft doctor`, which shows the cause.
+
       - alert: DanubeRaftBackupIsOld
         expr: min by (job) (danube_raft_backup_age_seconds / danube_raft_backup_interval_seconds) > 2
         for: 10m

@@ -37,10 +37,13 @@ spec:
         - name: DANUBE_RAFT_SEED_NODES
           value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
         - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
+        - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}
+      envFrom: # DANUBE_RAFT_BACKUP_DIR and the AWS_* variables
+        - secretRef: {name: danube-raft-backups}
       volumeMounts:
         - {name: data, mountPath: /data}
         - {name: keys, mountPath: /keys, readOnly: true}
-        - {name: tmp, mountPath: /tmp} # `--from -` buffers the backup here
+        - {name: tmp, mountPath: /tmp} # `--from` downloads and decrypts the backup here
   volumes:
     - name: data
       persistentVolumeClaim: {claimName: data-danube-raft-0}

@@ -12,7 +12,14 @@
 #
 # Generate the keys before you apply this. Keep admin.key private, and store a copy of cluster.key with your backups:
 #   danube-raft key new
-#   kubectl create secret generic danube-raft --from-file=cluster.key
+#   age-keygen --output backup-identity.txt
+#   age-keygen -y backup-identity.txt > backup-recipients.txt
+#   kubectl create secret generic danube-raft --from-file=cluster.key --from-file=backup-recipients.txt
+#
+# The nodes upload an encrypted backup to S3 every hour, and keep the latest 24. Only backup-identity.txt decrypts them,
+# so store it outside the cluster. Specify the bucket and its credentials:
+#   kubectl create secret generic danube-raft-backups --from-literal=DANUBE_RAFT_BACKUP_DIR=s3://BUCKET/danube-raft \
+#     --from-literal=AWS_REGION=REGION --from-literal=AWS_ACCESS_KEY_ID=ID --from-file=AWS_SECRET_ACCESS_KEY=FILE
 #
 # Clients in the same namespace use the endpoint danube-raft:7750.
 apiVersion: v1
@@ -80,6 +87,9 @@ spec:
             - name: DANUBE_RAFT_SEED_NODES
               value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
             - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
+            - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}
+          envFrom: # DANUBE_RAFT_BACKUP_DIR and the AWS_* variables
+            - secretRef: {name: danube-raft-backups}
           ports:
             - {name: raft, containerPort: 7650}
             - {name: client, containerPort: 7750}

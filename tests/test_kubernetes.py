@@ -81,13 +81,22 @@ def test_pod_reserves_documented_memory_without_cpu_limit(pod):
     assert "cpu" in requests
 
 
+def test_header_creates_secrets_that_backups_need(pod):
+    (container,), text = pod["containers"], EXAMPLE.read_text()
+    (source,) = container["envFrom"]
+    assert f"secret generic {source['secretRef']['name']} --from-literal=DANUBE_RAFT_BACKUP_DIR=s3://" in text
+    (path,) = [item["value"] for item in container["env"] if item["name"] == "DANUBE_RAFT_BACKUP_RECIPIENTS_FILE"]
+    assert f"--from-file={path.removeprefix('/keys/')}" in text
+    assert "[etcd,s3,age]" in (ROOT / "Containerfile").read_text()
+
+
 def test_recovery_pod_matches_first_statefulset_pod(objects, pod):
     recovery = yaml.safe_load(EXAMPLE.with_name("kubernetes-recover.yaml").read_text())
     assert "labels" not in recovery["metadata"], "the Service must not select it"
     spec = recovery["spec"]
     (node,), (container,) = pod["containers"], spec["containers"]
     assert spec["securityContext"] == pod["securityContext"]
-    for field in ("image", "securityContext", "resources"):
+    for field in ("image", "securityContext", "resources", "envFrom"):
         assert container[field] == node[field]
     settings = [item for item in node["env"] if "value" in item]
     assert container["env"] == [item | {"value": item["value"].replace("$(POD)", "danube-raft-0")} for item in settings]

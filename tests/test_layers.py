@@ -28,16 +28,17 @@ MAY_IMPORT = {
     "raft": BASE_PACKAGES | {"raft"},
     "kv": BASE_PACKAGES | {"kv"},
     "storage": BASE_PACKAGES | {"storage"},
+    "backup": BASE_PACKAGES | {"storage", "backup"},
     "client": {"wire", "net", "errors", "client", "__init__"},
     "grpc": {"grpc"},
     "etcd_file": BASE_PACKAGES | {"kv", "etcd_file"},
-    "node": BASE_PACKAGES | {"net", "raft", "kv", "storage", "grpc", "etcd_file", "node"},
+    "node": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "grpc", "etcd_file", "node"},
     "embed": {"errors", "config", "wire", "client", "node"},
     "offline": BASE_PACKAGES | {"storage", "kv", "etcd_file", "offline"},
     "__init__": {"node", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
     "pytest_plugin": {"__init__", "node"},
-    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "node", "offline", "client", "cli"},
+    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "cli"},
 }
 PURE_PACKAGES = {"raft", "kv"}
 IMPURE_MODULES = {

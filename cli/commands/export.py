@@ -15,6 +15,7 @@ from ..options import Settings, parse_key_argument, with_settings
 from ..output import print_line
 from ..progress import ProgressBar
 from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_revision_errors
+from .snapshot_source import IdentityOption
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
@@ -32,6 +33,7 @@ def export(
     revision: RevisionOption = None,
     backup: BackupOption = None,
     consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
+    identity: IdentityOption = None,
 ) -> None:
     """Export keys in etcdctl's JSON format.
 
@@ -46,7 +48,7 @@ def export(
     save`.
     """
     if backup is not None:
-        _print_dump(Backup(backup, revision).records(prefix), lambda: 0)
+        _print_dump(Backup(backup, revision, identity).records(prefix), lambda: 0)
         return
     with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
         pages = store.pages(prefix, revision=revision, consistency=consistency)

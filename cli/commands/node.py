@@ -25,6 +25,7 @@ from ..options import (
 )
 from ..output import Format, column_headers, escape_controls, format_table, print_line, show, show_json, warn
 from ..progress import ProgressBar
+from .snapshot_source import SOURCE_HELP, IdentityOption
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -99,16 +100,15 @@ def status(settings: Settings) -> None:
 def recover(
     options: Mapping[str, Any],
     snapshot: Annotated[
-        Path | None,
+        str | None,
         typer.Option(
             "--from",
             metavar="SNAPSHOT",
-            dir_okay=False,
-            readable=False,
             help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db, optionally in a gzip "
-            "or zip file; `-` reads stdin. The data directory must be new or empty.",
+            f"or zip file: {SOURCE_HELP} The data directory must be new or empty.",
         ),
     ] = None,
+    identity: IdentityOption = None,
     yes: Annotated[
         str | None,
         typer.Option(metavar="NODE_ID", help="Confirm with this node ID instead of prompting for it."),
@@ -135,12 +135,13 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
+    if identity is not None and snapshot is None:
+        raise typer.BadParameter("--identity requires --from")
     config = _load_node_config(options)
     _warn_about_unknown_variables()
     _reject_if_cluster_has_leader(config)
-    _recover(
-        config, None if snapshot is None else _read_snapshot(config, snapshot, skip_unsupported, bump_revision), yes
-    )
+    state = None if snapshot is None else _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
+    _recover(config, state, yes)
 
 
 def _load_node_config(options: Mapping[str, Any]) -> Config:
@@ -166,14 +167,16 @@ def _warn_about_unknown_variables() -> None:
         warn(message)
 
 
-def _read_snapshot(config: Config, snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> SurvivingState:
+def _read_snapshot(
+    config: Config, snapshot: str, identity: str | None, skip_unsupported: bool, bump_revision: bool
+) -> SurvivingState:
     """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
     from danube_raft.errors import InvalidArgument
     from danube_raft.offline.recover import read_snapshot
 
     from .snapshot import snapshot_path
 
-    with snapshot_path(snapshot) as path, ProgressBar("reading the snapshot"):
+    with snapshot_path(snapshot, identity) as path, ProgressBar("reading the snapshot"):
         state = read_snapshot(path, bump_revision, config.quota_bytes)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:

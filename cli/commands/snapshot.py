@@ -1,4 +1,4 @@
-"""`danube-raft snapshot …`: save a snapshot to a backup file, and verify such a file.
+"""`danube-raft snapshot …`: save a snapshot as a backup, list backups, and verify a backup.
 
 `danube-raft node recover` starts a new cluster from a backup. The exit code is 11 if the file is corrupt, and 14 if a
 newer version wrote it.
@@ -17,19 +17,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
-from ..options import Settings, command_group, duration_option, parse_duration_ms, with_settings
-from ..output import Format, escape_controls, show_fields, warn
+from ..options import Settings, command_group, duration_option, option_without_env, parse_duration_ms, with_settings
+from ..output import Format, column_headers, escape_controls, show, show_fields, warn
 from ..progress import ProgressBar
+from .snapshot_source import SOURCE_HELP, IdentityOption, select_latest, staged_input
 
 if TYPE_CHECKING:
     from danube_raft.storage.snapshot_file import SnapshotMeta
 
-app = command_group("snapshot", "Take and verify backups.")
+app = command_group("snapshot", "Take, list and verify backups.")
 
-SnapshotArgument = Annotated[
-    Path,
-    typer.Argument(metavar="FILE", dir_okay=False, readable=False, help="Snapshot file; `-` reads stdin."),
-]
+SnapshotArgument = Annotated[str, typer.Argument(metavar="FILE", help=f"The snapshot: {SOURCE_HELP}")]
 
 
 @app.command()
@@ -37,39 +35,53 @@ SnapshotArgument = Annotated[
 def save(
     settings: Settings,
     file: Annotated[
-        Path,
+        str,
         typer.Argument(
             metavar="FILE",
-            dir_okay=False,
-            help="File to write; `-` writes to stdout. An existing file is replaced.",
+            help="File or s3:// URL to write; `-` writes to stdout. An existing file is replaced. In a directory or an "
+            "S3 prefix, the file is named like a scheduled backup.",
         ),
     ],
     wait: Annotated[str, duration_option("Maximum time to wait for a node to take the snapshot.")] = "10m",
     consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE,
+    recipient: Annotated[
+        list[str] | None, option_without_env("KEY", "Encrypt to this age public key. Repeatable.", "--recipient")
+    ] = None,
+    recipients_file: Annotated[
+        Path | None, option_without_env("FILE", "Encrypt to the age public keys in this file.", "--recipients-file")
+    ] = None,
 ) -> None:
     """Save a snapshot of the running cluster to a file.
 
     \b
       danube-raft snapshot save backup.snap
       danube-raft snapshot save - | gzip > backup.snap.gz
+      danube-raft snapshot save s3://bucket/prefix --recipients-file recipients.txt
 
     The snapshot contains every write that was acknowledged before the command started, unless you pass --consistency
     stale. The command tries the endpoints in order, and verifies the snapshot before it replaces an existing file. The
     last 32 bytes of the file are the SHA-256 of the preceding bytes. This checksum is also printed.
 
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
-    stored in $TMPDIR.
+    stored in $TMPDIR, as it is before encryption or an upload. A URL is a prefix unless it ends in .snap or .age.
     """
-    from .stream import is_stdout, staged_output
+    from danube_raft.backup.encryption import parse_recipient, read_recipients
+
+    from .snapshot_target import save_to_target
+    from .stream import is_stdout
 
     wait_ms = parse_duration_ms("--wait", wait)
-    stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
-    with explain_consistency(consistency, "snapshot"), staged_output(file) as path:
-        endpoint, meta = _save_with_failover(settings, path, wait_ms, consistency)
-    fields = meta._asdict() | {"file": str(file), "endpoint": endpoint, "sha256": meta.sha256.hex()}
-    field_names = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
+    recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
+    recipients += read_recipients(recipients_file) if recipients_file else ()
+    stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
+    with explain_consistency(consistency, "snapshot"):
+        address, endpoint, meta, file_sha256 = save_to_target(
+            file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency)
+        )
+    fields = meta._asdict() | {"file": address, "endpoint": endpoint, "sha256": meta.sha256.hex()}
+    fields = {key: fields[key] for key in ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")}
     with stdout_redirect:
-        show_fields({key: fields[key] for key in field_names}, settings.format())
+        show_fields(fields | ({"file_sha256": file_sha256} if file_sha256 else {}), settings.format())
 
 
 def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistency: str) -> tuple[str, SnapshotMeta]:
@@ -77,10 +89,9 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
 
-    from .snapshot_download import check_writable, save
+    from .snapshot_download import save
 
     endpoints = Endpoints.parse(settings.endpoints).addresses
-    check_writable(file)
     node_error: Exception | None = None
     for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:
@@ -105,7 +116,7 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
 
 @app.command()
 @with_settings("output")
-def status(settings: Settings, file: SnapshotArgument) -> None:
+def status(settings: Settings, file: SnapshotArgument, identity: IdentityOption = None) -> None:
     """Verify and summarize a snapshot file.
 
     Reads snapshots of danube-raft and of etcd, also from a gzip file or a zip file with one entry. Exit code 11 if the
@@ -116,7 +127,7 @@ def status(settings: Settings, file: SnapshotArgument) -> None:
     """
     from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
-    with snapshot_path(file) as path, ProgressBar("checking the snapshot", 100) as progress:
+    with snapshot_path(file, identity) as path, ProgressBar("checking the snapshot", 100) as progress:
         snapshot = load_native_or_etcd_snapshot(path, on_progress=progress.set_completed_count)
     for text in (*snapshot.warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
         warn(escape_controls(text))
@@ -126,20 +137,68 @@ def status(settings: Settings, file: SnapshotArgument) -> None:
     show_fields(fields, output_format)
 
 
+@app.command("list")
+@with_settings("output")
+def list_backups(
+    settings: Settings,
+    address: Annotated[str, typer.Argument(metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX.")],
+    cluster_id: Annotated[
+        int | None, option_without_env("ID", "List only the backups of this cluster.", "--cluster-id")
+    ] = None,
+    latest: Annotated[
+        bool, option_without_env(None, "Print only the path or URL of the latest backup.", "--latest")
+    ] = False,
+) -> None:
+    """List the backups in a directory or in S3.
+
+    The latest backup comes last. Backups that are dated in the future come first, because a wrong clock named them.
+    The files are not read: `snapshot status` verifies a backup. No running cluster is needed.
+
+    With --latest, the exit code is 2 if there is no backup, or if the backups belong to several clusters.
+    """
+    import time
+
+    from danube_raft.backup.catalog import find_backups
+    from danube_raft.backup.transfer import open_location
+    from danube_raft.config.values import is_url
+
+    if not is_url(address) and not Path(address).is_dir():
+        raise typer.BadParameter(f"{address!r} is not a directory or an s3:// URL")
+    location = open_location(address)
+    backups = find_backups(location.list_files(), time.time(), cluster_id)
+    entries = [
+        {
+            "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(backup.started_at)),
+            "cluster_id": backup.cluster_id,
+            "size_bytes": backup.size_bytes,
+            "encrypted": backup.is_encrypted,
+            "future_dated": backup.is_future_dated,
+            "file": location.address(backup.name),
+        }
+        for backup in ([select_latest(location, backups)] if latest else backups)
+    ]
+    rows = [
+        [f"{entry['time']}{' (future)' if entry['future_dated'] else ''}", entry["size_bytes"], entry["file"]]
+        for entry in entries
+    ]
+    output_format = settings.format() if latest else settings.format(Format.TABLE)
+    headers, addresses = column_headers(("time", "size_bytes", "file")), [str(entry["file"]) for entry in entries]
+    show(output_format, entries[0] if latest else entries, headers, rows, addresses)
+
+
 @contextlib.contextmanager
-def snapshot_path(file: Path) -> Iterator[Path]:
-    """The path from which to read the snapshot `file`, which may be compressed, a pipe or `-`.
+def snapshot_path(source: str, identity_file: str | None) -> Iterator[Path]:
+    """The path from which to read the snapshot `source`: see `staged_input`.
 
     Raises typer.BadParameter if the file is missing or this user may not read it, and DiskFailed.
     """
     from danube_raft.storage.files import convert_os_errors
     from danube_raft.storage.ownership import describe_wrong_owner
 
-    from .stream import staged_input
-
+    file = Path(source)
     with convert_os_errors(file, "read"):
         try:
-            with staged_input(file) as path:
+            with staged_input(source, identity_file) as path:
                 yield path
         except PermissionError as error:
             cause = describe_wrong_owner(file) or error.strerror

@@ -13,6 +13,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
+from tempfile import gettempdir
 from typing import IO, TYPE_CHECKING
 
 from danube_raft.errors import Corrupt, Timeout
@@ -20,6 +21,7 @@ from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
 from ..progress import ProgressBar
+from .stream import DESCRIPTOR_DIRECTORY
 
 if TYPE_CHECKING:
     from danube_raft.client.core.operation import SnapshotInfo
@@ -72,9 +74,10 @@ def _download(
     store: MetadataStore, remote_meta: SnapshotInfo, file: Path, progress: ProgressBar
 ) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
-    temp_path = file.with_name(file.name + TEMP_SUFFIX)
+    # A temporary file without a name cannot be renamed, and has no content to protect.
+    temp_path = file if file.parent == DESCRIPTOR_DIRECTORY else file.with_name(file.name + TEMP_SUFFIX)
     try:
-        with convert_os_errors(file, "write"):
+        with convert_os_errors(Path(gettempdir()) if temp_path == file else file, "write"):
             descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as output:
                 is_complete = _write_chunks(store, remote_meta, output, progress)
@@ -89,8 +92,9 @@ def _download(
                 "the downloaded snapshot differs from the snapshot that the node announced for index "
                 f"{remote_meta.index}"
             )
-        with convert_os_errors(file, "finish"):
-            DISK.rename(temp_path, file)
+        if temp_path != file:
+            with convert_os_errors(file, "finish"):
+                DISK.rename(temp_path, file)
         return meta
     finally:
         # On success, the file has already been renamed.

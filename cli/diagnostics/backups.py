@@ -29,6 +29,10 @@ def check_backups(survey: Survey) -> list[Finding]:
                     "check that its backup_dir is responsive",
                 )
             )
+    reporter = max(backup_nodes, key=lambda node: node.diagnostics.get("backups_future_dated", 0))
+    if count := reporter.diagnostics.get("backups_future_dated"):
+        text = f"backups dated in the future, by the clock of {reporter.name}: {count}"
+        findings.append(Finding(WARNING, text, "check the clocks; retention deletes these backups first"))
     if not latest_backups:
         return findings or [
             Finding(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 
 from ..commands.kv import read_stdin
+from ..commands.snapshot_source import IdentityOption, staged_input
 from ..exit_codes import FAILED
 from ..options import Settings, duration_option, option_without_env, parse_duration_ms, with_settings
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
@@ -38,7 +39,8 @@ def import_(
         str | None,
         typer.Argument(
             metavar="[FILE]",
-            help="JSON output of `etcdctl get` or `export`, optionally in a gzip or zip file; `-` reads stdin.",
+            help="File or s3:// URL with the JSON output of `etcdctl get` or `export`, optionally in a gzip or zip "
+            "file; `-` reads stdin.",
         ),
     ] = None,
     from_etcd: Annotated[
@@ -57,6 +59,7 @@ def import_(
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
     ] = False,
+    identity: IdentityOption = None,
 ) -> None:
     """Import keys from etcd or another cluster.
 
@@ -84,7 +87,7 @@ def import_(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
         )
     ttl_ms = None if lease_ttl is None else parse_duration_ms("--lease-ttl", lease_ttl)
-    data = _read_dump(file)
+    data = _read_dump(file, identity)
     with ProgressBar("reading the file") as progress:
         dump = dump_format.parse_dump(data, file, empty_values)
         entries = [entry for entry in dump.entries.values() if ttl_ms or not entry.lease]
@@ -99,10 +102,15 @@ def import_(
         raise typer.Exit(FAILED)
 
 
-def _read_dump(file: str) -> bytes:
-    """Return the uncompressed content of `file`. Raises the errors of `archive.extract`."""
+def _read_dump(file: str, identity_file: str | None) -> bytes:
+    """Return the uncompressed content of `file`. Raises the errors of `staged_input`."""
+    from danube_raft.config.values import is_url
     from danube_raft.offline import archive
 
+    if is_url(file) or identity_file is not None:
+        with staged_input(file, identity_file, archive.DUMP_CONTENT) as path:
+            return path.read_bytes()
+    # A local dump needs no temporary file, so a container with a read-only file system can import it.
     data = read_stdin() if file == "-" else Path(file).read_bytes()
     chunks = archive.extract(io.BytesIO(data), "stdin" if file == "-" else file, archive.DUMP_CONTENT)
     return data if chunks is None else b"".join(chunks)

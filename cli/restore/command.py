@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from ..commands.snapshot_source import IdentityOption
 from ..options import Settings, option_without_env, parse_key_argument, with_settings
 from .past_state import BackupOption, RevisionOption
 
@@ -21,6 +22,7 @@ def restore(
     ],
     revision: RevisionOption = None,
     backup: BackupOption = None,
+    identity: IdentityOption = None,
     exact: Annotated[bool, option_without_env(None, "Treat PREFIX as a single key.", "--exact")] = False,
     only_missing: Annotated[
         bool, option_without_env(None, "Create missing keys; do not change or delete any key.", "--only-missing")
@@ -58,4 +60,5 @@ def restore(
         )
     from .procedure import RestoreOptions, run_restore
 
-    run_restore(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes))
+    options = RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes, identity)
+    run_restore(settings, options)

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..commands import stream
+from ..commands.snapshot_source import SOURCE_HELP, staged_input
 from ..exit_codes import FAILED
 from ..options import option_without_env
 from ..output import fail, warn
@@ -26,13 +25,8 @@ RevisionOption = Annotated[
     option_without_env("N", "Read the keys as they were at revision N.", "--revision", min=1),
 ]
 BackupOption = Annotated[
-    Path | None,
-    option_without_env(
-        "BACKUP",
-        "Read the keys from this backup of danube-raft or etcd; `-` reads stdin.",
-        "--from",
-        dir_okay=False,
-    ),
+    str | None,
+    option_without_env("BACKUP", f"Read the keys from this backup of danube-raft or etcd: {SOURCE_HELP}", "--from"),
 ]
 
 
@@ -62,10 +56,10 @@ class Backup:
     `load_native_or_etcd_snapshot` if it is corrupt.
     """
 
-    def __init__(self, file: Path, revision: int | None) -> None:
+    def __init__(self, file: str, revision: int | None, identity_file: str | None = None) -> None:
         from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
-        with stream.staged_input(file) as path, ProgressBar("reading the backup", 100) as progress:
+        with staged_input(file, identity_file) as path, ProgressBar("reading the backup", 100) as progress:
             with path.open("rb") as content:
                 if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
                     raise typer.BadParameter(

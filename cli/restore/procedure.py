@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Container, Iterable, Iterator
 from itertools import takewhile
-from pathlib import Path
 from typing import NamedTuple
 
 import typer
@@ -32,12 +31,13 @@ class RestoreOptions(NamedTuple):
 
     prefix: str | bytes
     revision: int | None
-    backup: Path | None
+    backup: str | None
     exact: bool
     only_missing: bool
     include_leased: bool
     dry_run: bool
     yes: bool
+    identity_file: str | None = None
 
 
 class RestoreSource(NamedTuple):
@@ -90,7 +90,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
 def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
     cluster_id = scope.status["cluster_id"]
     if options.backup is not None:
-        backup = Backup(options.backup, options.revision)
+        backup = Backup(options.backup, options.revision, options.identity_file)
         if backup.cluster_id != cluster_id:
             warn("the backup is from another cluster, or from this cluster before a recovery or migration")
         return RestoreSource(

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
+from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
@@ -71,7 +72,9 @@ def validate_config(config: Config) -> None:
     _require(log_format in ("text", "json"), f"log_format = {log_format!r}: expected text or json")
     _require(bool(config.data_dir), "data_dir must not be empty")
     _require(
-        not (config.backup_dir and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())),
+        not config.backup_dir
+        or is_url(config.backup_dir)
+        or not Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve()),
         f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another "
         "disk",
     )

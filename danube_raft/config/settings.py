@@ -170,8 +170,11 @@ class Config:
             "raises the feature level once all members support a higher level. With 0, digests run only on request "
             "and while a new cluster determines its level.")
     backup_dir: str = setting(BACKUPS, "",
-        doc="Directory to which the node writes scheduled backups. It must be outside `data_dir`. If empty, scheduled "
-            "backups are disabled.")
+        doc="Directory or `s3://BUCKET/PREFIX` to which the node writes scheduled backups. A directory must be outside "
+            "`data_dir`. S3 requires the `s3` extra of the package. If empty, scheduled backups are disabled.")
+    backup_recipients_file: str = setting(BACKUPS, "",
+        doc="File with the age public keys to which scheduled backups are encrypted, one per line. It is read for each "
+            "backup. Requires the `age` extra of the package. If empty, backups are not encrypted.")
     backup_ms: int = setting(BACKUPS, 3_600_000, low=1_000, high=1 << 40,
         doc="Interval between scheduled backups.")
     backup_keep: int = setting(BACKUPS, 24, low=1,

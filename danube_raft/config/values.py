@@ -45,6 +45,7 @@ PATH_SETTINGS = (
     "data_dir",
     "cluster_key_file",
     "backup_dir",
+    "backup_recipients_file",
     "etcd_cert_file",
     "etcd_key_file",
     "etcd_client_ca_file",
@@ -77,8 +78,14 @@ def _parse_missing_value(name: str) -> str:
         "seed_nodes": "use [] for a single-node cluster",
         "cluster_key_file": 'use "" to run without a cluster key',
         "backup_dir": 'use "" to disable backups',
+        "backup_recipients_file": 'use "" to disable encryption',
     }
     raise ValueError(remedy_by_setting.get(name, "specify a value, or remove the setting"))
+
+
+def is_url(address: str) -> bool:
+    """Whether the address of a backup is a URL instead of a path."""
+    return re.match(r"[a-zA-Z][a-zA-Z0-9+]*://", address) is not None
 
 
 def expand_path(value: Any) -> str:

@@ -27,12 +27,13 @@ from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_address, unknown_variable_warnings
-from danube_raft.config.values import PATH_SETTINGS
+from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.rejoin import ensure_identity
+from danube_raft.node.supervisor.backup_worker import check_backup_settings
 from danube_raft.node.supervisor.backups import BackupScheduler
 from danube_raft.node.supervisor.http_port import HealthPort
 from danube_raft.node.supervisor.supervisor import Supervisor
@@ -154,10 +155,13 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     systemd = Systemd(embedded=application_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
     paths: dict[str, Any] = {
-        name: str(Path(path).absolute()) for name in PATH_SETTINGS if (path := getattr(config, name))
+        name: str(Path(path).absolute())
+        for name in PATH_SETTINGS
+        if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
     }
     config = replace(config, **paths)
     check_libzmq()
+    check_backup_settings(config)
     cluster_keys = read_cluster_keys(config)
     with locked_data_dir(config, inheritable=True) as data_dir:
         identity = data_dir.read_identity()

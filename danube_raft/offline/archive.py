@@ -27,6 +27,7 @@ from danube_raft.wire.limits import MAX_QUOTA_BYTES
 CHUNK_BYTES: Final = 1 << 20
 GZIP: Final = "gzip"
 ZIP: Final = "zip"
+AGE: Final = "age encryption"
 _SIGNATURES: Final = (
     (GZIP, 0, b"\x1f\x8b"),
     (ZIP, 0, b"PK\x03\x04"),
@@ -42,7 +43,8 @@ _SIGNATURES: Final = (
     ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
     ("RAR", 0, b"Rar!\x1a\x07"),
     ("tar", 257, b"ustar"),
-    ("age encryption", 0, b"age-encryption.org/"),
+    (AGE, 0, b"age-encryption.org/"),
+    (AGE, 0, b"-----BEGIN AGE ENCRYPTED FILE-----"),
     ("OpenSSL encryption", 0, b"Salted__"),
     ("PGP encryption", 0, b"-----BEGIN PGP MESSAGE"),
 )
@@ -97,6 +99,10 @@ def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterato
     file_format = _detect_format(file_head)
     if file_format in (GZIP, ZIP):
         return _decompress(source, name, file_format, expected_type)
+    if file_format == AGE:
+        raise InvalidArgument(
+            f"cannot read {name}: it is encrypted with age; pass its private key with --identity FILE"
+        )
     if file_format:
         raise InvalidArgument(
             f"cannot read {name}: its format is {file_format}, but only gzip and zip are supported; unpack the file "

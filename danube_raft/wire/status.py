@@ -351,6 +351,8 @@ class BackupStatus(TypedDict, total=False):
     """Size of the latest backup in bytes; 0 if there is none."""
     backups_failed: int
     """Number of scheduled backups that have failed since the node started."""
+    backups_future_dated: int
+    """Number of this cluster's backups that are dated in the future, according to the node's clock."""
     backup_error: str
     """Why the last backup failed; empty if it succeeded."""
 

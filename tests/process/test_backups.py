@@ -13,9 +13,15 @@ from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
 from real_node import WAIT_S, RealNode, until
 
-from danube_raft.node.supervisor.backups import backup_name, list_backups
+from danube_raft.backup.catalog import backup_name, find_backups
+from danube_raft.backup.location import BackupDirectory
 
 pytestmark = pytest.mark.process
+
+
+def list_backups(directory, cluster_id):
+    backups = find_backups(BackupDirectory(directory).list_files(), time.time(), cluster_id)
+    return [(backup.started_at, directory / backup.name) for backup in backups]
 
 
 def scrape_metrics(port):

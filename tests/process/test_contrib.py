@@ -210,6 +210,20 @@ def test_expected_alerts_fire_after_15_minutes(tmp_path, metrics, firing):
 
 
 @needs_promtool
+def test_backup_alert_fires_only_for_repeated_failures(tmp_path):
+    series = [
+        {"series": series_name("danube_raft_backups_failed_total", host), "values": values}
+        for host, values in enumerate(("0+1x15", "0 0 1+0x13"))
+    ]
+    query = {
+        "expr": 'count(ALERTS{alertname="DanubeRaftBackupFails",alertstate="firing"})',
+        "eval_time": "15m",
+        "exp_samples": [{"labels": "{}", "value": 1}],
+    }
+    assert_promtool_passes(tmp_path, series, query)
+
+
+@needs_promtool
 def test_restart_alert_has_cause_label_only_if_node_exports_cause(tmp_path):
     series = [{"series": series_name("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
     cause = 'process="etcd",cause="PortInUse"'

@@ -1,38 +1,35 @@
-"""Scheduled backups: a supervisor thread copies a snapshot of this node into `backup_dir`.
+"""Scheduled backups: a supervisor thread has a child process copy a snapshot of this node into `backup_dir`.
 
-- A backup is due when the latest backup in the directory is `backup_ms` old, according to its file name. The schedule
-  therefore survives restarts, and nodes that share a directory share the work.
+- A backup is due when the latest backup in `backup_dir` is `backup_ms` old, according to its file name. The schedule
+  therefore survives restarts, and nodes that share a location share the work.
+- A node takes at most one backup per `backup_ms` of its monotonic clock, whatever the wall clocks of the nodes say.
 - Only the node that holds the lease `BACKUP_LEASE_ID` takes a backup. If the store cannot grant the lease, because it
   is full or at feature level 1, a node takes its backup without the lease.
 - A backup contains every write that was acknowledged before the backup started.
-- A file gets its final name only after it is durable and has been read back and verified. Only then are old backups
-  deleted, and only backups of this cluster.
-- A backup is readable only by the node's user, because it contains all values.
-- The thread is a client of its own node, so a hung directory, such as a network mount, does not affect the node.
+- Old backups are deleted only after the new backup has been verified.
+- The thread is a client of its own node, and only the child process accesses `backup_dir`. A location that hangs or
+  fails therefore does not affect the node.
 """
 
 from __future__ import annotations
 
 import logging
-import os
-import re
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Unpack
+from typing import Any, Unpack
 
 from danube_raft import errors
+from danube_raft.backup.catalog import BackupFile
 from danube_raft.config import Config
 from danube_raft.node.handler import KV
+from danube_raft.node.supervisor.backup_worker import BackupWorker
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
-from danube_raft.storage.files import DISK, convert_os_errors, is_directory
-from danube_raft.storage.snapshot_file import FSYNC_INTERVAL_BYTES, TEMP_SUFFIX, ChunkReader, SnapshotMeta, verify
+from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
@@ -47,40 +44,16 @@ BACKUP_LEASE_ID = MAX_INTEGER
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
 REQUEST_TIMEOUT_MS = 5_000
-BACKUP_DUE_CHECK_INTERVAL_S = 5.0
-"""The interval between checks of the directory, unless backups are due more often."""
+MAX_CHECK_INTERVAL_S = 300.0
+"""The longest time between listings of `backup_dir`. A node also lists it whenever a backup becomes due."""
+LEASE_RETRY_DELAY_S = 5.0
+"""The delay before checking again while another node takes a backup, unless backups are due more often."""
 RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
 POLL_INTERVAL_S = 0.2
 """The polling interval while waiting for the snapshot."""
-ABANDONED_FILE_AGE_S = 86_400
-"""An unfinished file that has not been modified for this long was left by a node that crashed and never returned."""
-_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 log = logging.getLogger("danube_raft.backups")
-
-
-class BackupFile(NamedTuple):
-    """A backup, and the Unix time at which it started."""
-
-    started_at: float
-    path: Path
-
-
-def backup_name(cluster_id: int, started_at: float) -> str:
-    """Return the file name of a backup that started at the Unix time `started_at`."""
-    return f"danube-raft-{cluster_id}-{time.strftime(_TIME_FORMAT, time.gmtime(started_at))}.snap"
-
-
-def list_backups(directory: Path, cluster_id: int) -> list[BackupFile]:
-    """Return the backups of this cluster, oldest first. Raises OSError."""
-    backups = []
-    for path in directory.iterdir():
-        if match := re.fullmatch(rf"danube-raft-{cluster_id}-(\d{{8}}T\d{{6}}Z)\.snap", path.name):
-            with suppress(ValueError):
-                started_at = datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp()
-                backups.append(BackupFile(started_at, path))
-    return sorted(backups)
 
 
 class _ShutdownRequested(Exception):
@@ -93,7 +66,10 @@ class BackupScheduler:
     def __init__(self, config: Config, view: NodeView) -> None:
         self._config = config
         self._view = view
-        self._directory = Path(config.backup_dir)
+        self._interval_s = config.backup_ms / 1_000
+        self._worker = BackupWorker(config)
+        self._earliest_backup_at = 0.0
+        """The monotonic time before which this node takes no further backup."""
         self._client = LoopbackClient(config.client_listen)
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
@@ -107,7 +83,7 @@ class BackupScheduler:
     def close(self) -> None:
         """Stop the thread, aborting any backup in progress."""
         self._closing.set()
-        self._thread.join(1.0)
+        self._thread.join(1.5)
         if not self._thread.is_alive():
             self._client.close()
 
@@ -116,47 +92,45 @@ class BackupScheduler:
 
     def _run(self) -> None:
         delay_s = POLL_INTERVAL_S
-        with suppress(_ShutdownRequested):
-            while not self._closing.wait(min(delay_s, self._config.backup_ms / 4_000)):
+        with closing(self._worker), suppress(_ShutdownRequested):
+            while not self._closing.wait(delay_s):
                 delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_INTERVAL_S
+                if delay_s > LEASE_RETRY_DELAY_S:
+                    self._worker.close()
 
     def _back_up_if_due(self) -> float:
         """Take a backup if one is due. Returns the delay in seconds until the next check."""
         try:
-            if self._is_backup_due():
+            if not (delay_s := self._seconds_until_due()):
                 with self._hold_lease():
                     # Another node may have just taken the backup.
-                    if self._is_backup_due():
+                    if not (delay_s := self._seconds_until_due()):
                         self._take_backup()
         except errors.LeaseExists:
-            pass
+            return min(LEASE_RETRY_DELAY_S, self._interval_s / 4)
         except errors.DanubeRaftError as error:
+            self._worker.close()
             log.warning("backup failed: %s", error.message)
             self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
-            return RETRY_DELAY_S
-        return BACKUP_DUE_CHECK_INTERVAL_S
+            return min(RETRY_DELAY_S, self._interval_s / 4)
+        return min(delay_s, MAX_CHECK_INTERVAL_S)
 
-    def _is_backup_due(self) -> bool:
-        now, interval_s = time.time(), self._config.backup_ms / 1_000
-        with convert_os_errors(self._directory, "use backup_dir"):
-            # Do not create the directory, because its volume may not be mounted.
-            if not is_directory(self._directory):
-                raise errors.DanubeRaftError(
-                    f"cannot use backup_dir {self._directory}: no such directory; create it or mount its volume"
-                )
-            # Ignore files dated far in the future, so that an earlier clock error cannot block backups.
-            backups = [
-                backup
-                for backup in list_backups(self._directory, self._view.identity.cluster_id)
-                if backup.started_at < now + interval_s
-            ]
-            latest_backup_at, latest_backup_bytes = (
-                (backups[-1].started_at, backups[-1].path.stat().st_size) if backups else (0.0, 0)
-            )
-        self._update_status(backup_at_ms=int(latest_backup_at * 1_000), backup_bytes=latest_backup_bytes)
-        if now - latest_backup_at < interval_s:
+    def _seconds_until_due(self) -> float:
+        """List the backups, and return the time until the next backup is due; 0 if it is due."""
+        backups = [BackupFile(*row) for row in self._call_worker("list_backups")]
+        latest = backups[-1] if backups and not backups[-1].is_future_dated else None
+        latest_backup_at = latest.started_at if latest else 0.0
+        self._update_status(
+            backup_at_ms=int(latest_backup_at * 1_000),
+            backup_bytes=latest.size_bytes if latest else 0,
+            backups_future_dated=sum(backup.is_future_dated for backup in backups),
+        )
+        delay_s = max(
+            0.0, latest_backup_at + self._interval_s - time.time(), self._earliest_backup_at - time.monotonic()
+        )
+        if delay_s:
             self._update_status(backup_error="")
-        return now - latest_backup_at >= interval_s
+        return delay_s
 
     # ---------------------------------------------------------------- the node
 
@@ -189,14 +163,14 @@ class BackupScheduler:
                 with suppress(errors.DanubeRaftError):
                     self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
 
-    def _keep_lease_alive(self) -> None:
+    def _keep_lease_alive(self, has_progress: bool = True) -> None:
         """Renew the lease when due, and raise _ShutdownRequested on shutdown.
 
-        Must be called frequently during a backup.
+        Must be called frequently during a backup. Without progress the lease expires, so another node can take over.
         """
         if self._closing.is_set():
             raise _ShutdownRequested
-        if self._renew_lease_at is not None and time.monotonic() >= self._renew_lease_at:
+        if has_progress and self._renew_lease_at is not None and time.monotonic() >= self._renew_lease_at:
             self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):
                 self._request(LeaseKeepAliveOp(leases=(BACKUP_LEASE_ID,)))
@@ -223,58 +197,28 @@ class BackupScheduler:
             sha256=snapshot.sha256,
         )
 
-    # ---------------------------------------------------------------- the files
+    # ---------------------------------------------------------------- the worker
+
+    def _call_worker(self, method: str, *arguments: object) -> Any:
+        return self._worker.call(method, self._view.identity.cluster_id, *arguments, on_poll=self._keep_lease_alive)
 
     def _take_backup(self) -> None:
-        started_at, identity = time.time(), self._view.identity
+        started_at, started_at_monotonic = time.time(), time.monotonic()
         meta = self._take_snapshot()
-        path = self._directory / backup_name(identity.cluster_id, started_at)
-        # The name is fixed per node, so the next backup overwrites a file left by a crash.
-        temporary_path = self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{TEMP_SUFFIX}"
-        try:
-            with convert_os_errors(path, "write"):
-                self._copy_file(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, temporary_path)
-                if verify(temporary_path, identity.cluster_id, self._keep_lease_alive).sha256 != meta.sha256:
-                    raise errors.Corrupt(
-                        f"checksum mismatch: {temporary_path} differs from the source snapshot; check the backup disk"
-                    )
-                DISK.rename(temporary_path, path)
-        finally:
-            with suppress(OSError):
-                temporary_path.unlink()
+        snapshot_path = Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name
+        name, address, size_bytes, sha256 = self._call_worker(
+            "store_backup", self._view.identity.node_id, started_at, str(snapshot_path), meta.sha256.hex()
+        )
+        # The time in a name is rounded down, so the next backup can be due up to a second early.
+        self._earliest_backup_at = started_at_monotonic + self._interval_s - started_at % 1
         log.info(
-            "backup %s written and verified: %d bytes in %.1f s", path, meta.size, time.time() - started_at,
-            extra={"fields": {"file": str(path), "index": meta.index, "size_bytes": meta.size}},
+            "backup %s written and verified: %d bytes in %.1f s, file SHA-256 %s",
+            address, size_bytes, time.monotonic() - started_at_monotonic, sha256,
+            extra={"fields": {"file": address, "index": meta.index, "size_bytes": size_bytes, "file_sha256": sha256}},
         )  # fmt: skip
-        self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=meta.size, backup_error="")
+        self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=size_bytes, backup_error="")
         try:
-            with convert_os_errors(self._directory, "delete old backups in"):
-                self._delete_old_backups(path, identity.cluster_id)
-        except errors.DiskFailed as error:
-            log.warning("%s", error.message)
-
-    def _delete_old_backups(self, newest_path: Path, cluster_id: int) -> None:
-        older_paths = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest_path.name]
-        for path in older_paths[: max(0, len(older_paths) + 1 - self._config.backup_keep)]:
-            path.unlink(missing_ok=True)
-        temp_file_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
-        for path in self._directory.iterdir():
-            with suppress(FileNotFoundError):
-                if temp_file_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_FILE_AGE_S:
-                    path.unlink()
-
-    def _copy_file(self, source: Path, target: Path) -> None:
-        # Always create a new file, because an existing file may have other permissions or be a link.
-        target.unlink(missing_ok=True)
-        with (
-            closing(ChunkReader(source)) as source_reader,
-            open(target, "xb", opener=partial(os.open, mode=0o600)) as target_file,
-        ):
-            while chunk := source_reader.read(target_file.tell(), FSYNC_INTERVAL_BYTES):
-                self._keep_lease_alive()
-                target_file.write(chunk)
-                target_file.flush()
-                # Fsync each chunk, so that log writes on the same disk are not stalled for long.
-                os.fsync(target_file.fileno())
-            # Evict the file from the page cache, so that verification reads the disk.
-            os.posix_fadvise(target_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            self._call_worker("apply_retention", name, self._config.backup_keep)
+        except errors.DanubeRaftError as error:
+            self._worker.close()
+            log.warning("cannot delete old backups: %s", error.message)

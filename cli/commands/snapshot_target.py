@@ -1,0 +1,89 @@
+"""Delivers the snapshot of `danube-raft snapshot save` to its target: a file, a stream, a directory or S3.
+
+An unencrypted snapshot for a file or a stream is downloaded straight to that target. Any other snapshot is downloaded
+into a temporary file, and then stored and verified like a scheduled backup. The target is checked first, so that no
+node takes a snapshot in vain.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+
+import typer
+
+from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, unfinished_name
+from danube_raft.backup.encryption import AgeKey
+from danube_raft.backup.location import BackupDirectory, Location
+from danube_raft.backup.s3 import S3Prefix, split_object_url
+from danube_raft.backup.transfer import read_snapshot_chunks, store_verified
+from danube_raft.config.values import is_url
+from danube_raft.storage.files import convert_os_errors, is_directory
+from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
+
+from ..output import warn
+from ..progress import ProgressBar
+from .snapshot_download import check_writable
+from .stream import STDIO_PATH, staged_output, temporary_file
+
+_OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
+"""A URL with one of these endings names an object. Any other URL is a prefix."""
+
+
+class SavedBackup(NamedTuple):
+    """A saved snapshot. `file_sha256` is the checksum of the encrypted file; None without encryption."""
+
+    address: str
+    endpoint: str
+    meta: SnapshotMeta
+    file_sha256: str | None = None
+
+
+def save_to_target(
+    target: str, recipients: Sequence[AgeKey], download: Callable[[Path], tuple[str, SnapshotMeta]]
+) -> SavedBackup:
+    """Save the snapshot that `download` writes to a path. `download` returns the endpoint and the metadata."""
+    if target.endswith(ENCRYPTED_SUFFIX) and not recipients:
+        problem = f"the name ends in {ENCRYPTED_SUFFIX}, but without --recipient the snapshot is not encrypted"
+        if is_url(target):
+            raise typer.BadParameter(problem)
+        warn(problem)
+    with ExitStack() as cleanup:
+        location, name = _open_backup_location(target)
+        is_file_or_stream = location is None
+        if location is None:
+            path = cleanup.enter_context(staged_output(Path(target)))
+            check_writable(path)
+            if not recipients:
+                return SavedBackup(target, *download(path))
+            location, name = BackupDirectory(path.parent), path.name
+        started_at, snapshot_path = time.time(), cleanup.enter_context(temporary_file())
+        endpoint, meta = download(snapshot_path)
+        name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
+        with (
+            ProgressBar("storing and verifying the backup"),
+            closing(read_snapshot_chunks(snapshot_path, meta.sha256, recipients)) as chunks,
+        ):
+            checksum = store_verified(location, chunks, name, unfinished_name(meta.cluster_id, secrets.randbits(53)))
+        address = target if is_file_or_stream else location.address(name)
+        return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
+
+
+def _open_backup_location(target: str) -> tuple[Location | None, str]:
+    """Return the directory or S3 prefix of the target, if it has one, and the name if the target specifies it."""
+    if is_url(target):
+        url, name = split_object_url(target) if target.endswith(_OBJECT_SUFFIXES) else (target, "")
+        location = S3Prefix(url)
+        location.list_files()
+        return location, name
+    path = Path(target)
+    with convert_os_errors(path, "write to"):
+        if path == STDIO_PATH or not is_directory(path):
+            if target.endswith("/"):
+                raise typer.BadParameter(f"directory {target!r} does not exist")
+            return None, ""
+    return BackupDirectory(path), ""

@@ -1,0 +1,13 @@
+"""Backups outside a node: where they are stored, how they are named and retained, and their encryption.
+
+Where to start:
+
+    location.py     the interface of a place that holds backups, and its implementation for a directory
+    s3.py           the implementation for an S3 prefix
+    catalog.py      file names, the latest backup and retention, for any location
+    transfer.py     stores a snapshot as a verified backup
+    encryption.py   the age format
+
+Data moves as iterators of chunks, so memory use does not depend on the size of a backup. The libraries of the extras
+`s3` and `age` are imported only when they are used, and never by a node's long-lived processes.
+"""

@@ -1,0 +1,208 @@
+"""A backup location in an S3 bucket, through the library obstore. The `AWS_*` environment variables configure it.
+
+- No message contains a secret. A URL with credentials is rejected without being quoted. Of a server's error response,
+  which can repeat the signed request, only the code and the message are reported.
+- A request is retried only briefly, because the node retries a failed backup, and an operator waits for a command.
+- An object is read in ranges, each on condition that the object has not changed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from danube_raft.backup.location import NAME_PREFIX, ProgressCallback, StoredFile
+from danube_raft.errors import DanubeRaftError, InvalidArgument
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, S3Store
+
+PART_BYTES = 5 << 20
+"""The size of an uploaded part and of a downloaded range. S3 accepts no smaller parts, and at most 10,000."""
+MAX_SERVER_COPY_BYTES = 1 << 30
+"""S3 renames by copying, in a single request of at most 5 GB that must not time out. A larger object is sent again."""
+REQUEST_TIMEOUT = timedelta(minutes=2)
+RETRY_TIMEOUT = timedelta(seconds=30)
+MAX_RETRIES = 5
+MAX_CAUSE_CHARACTERS = 300
+
+_URL_PATTERN = re.compile(r"s3://([\w.-]+)(?:/(.*))?", re.ASCII | re.IGNORECASE)
+_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_SECRET_VARIABLE_PATTERN = re.compile(r"AWS_.*(KEY|KEY_ID|KEY_BASE64|TOKEN)")
+_CHECK_CREDENTIALS = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+_REMEDY_BY_CODE = {
+    "SignatureDoesNotMatch": _CHECK_CREDENTIALS,
+    "InvalidAccessKeyId": _CHECK_CREDENTIALS,
+    "AccessDenied": "check the credentials and their permissions",
+    "NoSuchBucket": "create the bucket",
+    "AuthorizationHeaderMalformed": "check AWS_REGION",
+    "RequestTimeTooSkewed": "check this host's clock",
+}
+
+
+class S3Failed(DanubeRaftError):
+    """A request to S3 failed."""
+
+
+def parse_url(url: str) -> tuple[str, str]:
+    """Return the bucket and the key or prefix of an S3 URL, without outer slashes. Raises InvalidArgument."""
+    match = _URL_PATTERN.fullmatch(url)
+    if match is None or re.search(r"[?@]", url):
+        raise InvalidArgument(
+            "expected a URL of the form s3://BUCKET/PREFIX, without `@` or `?`: specify credentials in "
+            "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the server in AWS_ENDPOINT_URL"
+        )
+    key = (match[2] or "").strip("/")
+    if key and (not key.isprintable() or {"", ".", ".."} & set(key.split("/"))):
+        raise InvalidArgument(f"the path of {url!r} contains `//`, `.`, `..` or a control character")
+    return match[1], key
+
+
+def split_object_url(url: str) -> tuple[str, str]:
+    """Return the URL of an object's prefix, and its name. The name is empty if `url` can only be a prefix."""
+    bucket, key = parse_url(url)
+    prefix, _, name = (key, "", "") if url.endswith("/") else key.rpartition("/")
+    return f"s3://{bucket}/{prefix}", name
+
+
+class S3Prefix:
+    """The objects directly below a prefix. The constructor sends no request, and raises InvalidArgument."""
+
+    def __init__(self, url: str, on_progress: ProgressCallback = lambda: None) -> None:
+        self._bucket, self._prefix = parse_url(url)
+        self._on_progress = on_progress
+        self._store = _create_store(self._bucket)
+
+    def address(self, name: str = "") -> str:
+        return f"s3://{self._bucket}/{self._key(name)}"
+
+    def _key(self, name: str) -> str:
+        return f"{self._prefix}/{name}".strip("/")
+
+    def list_files(self) -> list[StoredFile]:
+        with self._convert_errors("list"):
+            objects = self._store.list_with_delimiter(self._prefix or None)["objects"]
+        return [
+            StoredFile(name, item["size"], item["last_modified"].timestamp())
+            for item in objects
+            if (name := item["path"].removeprefix(f"{self._prefix}/")).startswith(NAME_PREFIX)
+        ]
+
+    def has_file(self, name: str) -> bool:
+        """Whether the object exists and has content. Some servers present a prefix as an empty object."""
+        with self._convert_errors("read", name), suppress(FileNotFoundError):
+            return self._store.head(self._key(name))["size"] > 0
+        return False
+
+    def read(self, name: str) -> Iterator[bytes]:
+        key = self._key(name)
+        with self._convert_errors("read", name):
+            attributes = self._store.head(key)
+            for offset in range(0, attributes["size"], PART_BYTES):
+                byte_range = (offset, min(offset + PART_BYTES, attributes["size"]))
+                response = self._store.get(key, options={"range": byte_range, "if_match": attributes["e_tag"]})
+                self._on_progress()
+                yield bytes(response.bytes())
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        def report_progress() -> Iterator[bytes]:
+            for chunk in chunks:
+                self._on_progress()
+                yield chunk
+
+        # After an error, obstore aborts the multipart upload if it can still reach the server.
+        with self._convert_errors("write", name):
+            self._store.put(self._key(name), report_progress(), chunk_size=PART_BYTES, max_concurrency=2)
+
+    def rename(self, name: str, new_name: str) -> None:
+        with self._convert_errors("write", new_name):
+            if self._store.head(self._key(name))["size"] <= MAX_SERVER_COPY_BYTES:
+                self._store.copy(self._key(name), self._key(new_name))
+            else:
+                # obstore cannot send a request from the thread in which it consumes an iterator.
+                with ThreadPoolExecutor(1) as reader:
+                    chunks = self.read(name)
+                    self.write(new_name, iter(lambda: reader.submit(next, chunks, b"").result(), b""))
+        # The new object is complete. Retention deletes a leftover, or reports why it cannot.
+        with suppress(S3Failed):
+            self.delete(name)
+
+    def delete(self, name: str) -> None:
+        with self._convert_errors("delete", name), suppress(FileNotFoundError):
+            self._store.delete(self._key(name))
+
+    @contextmanager
+    def _convert_errors(self, operation: str, name: str = "") -> Iterator[None]:
+        from obstore.exceptions import BaseError  # noqa: PLC0415 -- an optional extra
+
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            raise S3Failed(f"cannot {operation} {self.address(name)}: {describe_failure(str(error))}") from None
+
+
+def _create_store(bucket: str) -> S3Store:
+    """Raises InvalidArgument."""
+    try:
+        from obstore.exceptions import BaseError  # noqa: PLC0415 -- an optional extra
+        from obstore.store import S3Store  # noqa: PLC0415
+    except ImportError:
+        raise InvalidArgument("S3 requires the s3 extra: pip install 'danube-raft[s3]'") from None
+    _clean_variables()
+    client_options: ClientConfig = {"timeout": REQUEST_TIMEOUT}
+    if endpoint_variable := next(filter(os.environ.get, _ENDPOINT_VARIABLES), None):
+        endpoint = os.environ[endpoint_variable]
+        if not re.fullmatch(r"https?://(\[[0-9a-fA-F:.]+\]|[\w.-]+)(:\d{1,5})?(/[\w./-]*)?", endpoint, re.ASCII):
+            raise InvalidArgument(f"{endpoint_variable} must have the form https://HOST[:PORT] or http://HOST[:PORT]")
+        client_options["allow_http"] = endpoint.startswith("http://")
+    if ca_file := os.environ.get("AWS_CA_BUNDLE"):
+        try:
+            client_options["root_certificate"] = Path(ca_file).read_bytes()
+        except OSError as error:
+            raise InvalidArgument(f"cannot read AWS_CA_BUNDLE {ca_file}: {error.strerror}") from None
+    try:
+        return S3Store(
+            bucket,
+            client_options=client_options,
+            retry_config={"max_retries": MAX_RETRIES, "retry_timeout": RETRY_TIMEOUT},
+        )
+    except (BaseError, ValueError) as error:
+        raise InvalidArgument(f"the AWS_* environment variables are invalid: {describe_failure(str(error))}") from None
+
+
+def _clean_variables() -> None:
+    """Remove the line ends and quotes that secret files and env files add. obstore reads the environment itself."""
+    for variable in [variable for variable in os.environ if variable.startswith("AWS_")]:
+        value = os.environ.pop(variable).strip("\ufeff \t\r\n'\"")
+        if not value.isprintable():
+            raise InvalidArgument(f"{variable} contains a line break or another control character")
+        if value:
+            os.environ[variable] = value
+
+
+def describe_failure(library_message: str) -> str:
+    """Reduce an error of obstore to one line with the cause and the remedy, and without secrets."""
+    for variable, value in os.environ.items():
+        if value and _SECRET_VARIABLE_PATTERN.fullmatch(variable):
+            library_message = re.sub(rf"(?<![\w-]){re.escape(value)}(?![\w-])", f"<{variable}>", library_message)
+    summary, _, debug_text = library_message.partition("\n\nDebug source:")
+    if code := re.search(r"<Code>(\w+)</Code>", summary):
+        message = re.search(r"<Message>(.*?)</Message>", summary, re.DOTALL)
+        cause, remedy = code[1] + (f": {message[1].rstrip('.')}" if message else ""), _REMEDY_BY_CODE.get(code[1], "")
+    elif "/latest/api/token" in summary or "/latest/meta-data/" in summary:
+        cause = "found no credentials in the environment or in the instance metadata"
+        remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (files in ~/.aws are not read)"
+    elif status := re.search(r"status code: (\d{3}[\w ]*)", summary):
+        cause, remedy = f"HTTP {status[1].strip()}", _CHECK_CREDENTIALS if status[1].startswith("403") else ""
+    else:
+        # The summary of a network error lacks the reason, and its query string can contain a token.
+        reasons = re.findall(r'message: "([^"]+)"|(InvalidCertificate)\(\s*(\w+)', debug_text)
+        cause = re.sub(r"\?\S+| in [\d.]+\w?s\b.*?(?= - )", "", summary.removeprefix("Generic S3 error: "))
+        cause, remedy = ": ".join([cause, *filter(None, reasons[-1] if reasons else ())]), ""
+    return "; ".join(filter(None, (" ".join(cause.split())[:MAX_CAUSE_CHARACTERS], remedy)))

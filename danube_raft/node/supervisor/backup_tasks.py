@@ -1,0 +1,91 @@
+"""The child process that accesses `backup_dir` for a node while it takes a scheduled backup.
+
+A hung mount or a crash in the S3 or age library therefore cannot affect the node, and the memory of these libraries is
+released between backups. The supervisor's side is `backup_worker.py`.
+
+A request is one JSON line on stdin: the name of a method of `BackupTasks`, and its arguments. The response is one JSON
+line on stdout, with a `result` or an `error`. Empty lines before it report progress. The process exits when either pipe
+closes, and first deletes its unfinished file.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import closing
+from pathlib import Path
+
+from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, find_expired_names, unfinished_name
+from danube_raft.backup.encryption import AgeKey, read_recipients
+from danube_raft.backup.location import ProgressCallback
+from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
+from danube_raft.errors import DanubeRaftError
+from danube_raft.node.system.prctl import die_with_parent, set_process_name
+
+
+class BackupTasks:
+    """The work on the backups of one cluster. Arguments and results are JSON values."""
+
+    def __init__(self, backup_dir: str, recipients_file: str, on_progress: ProgressCallback) -> None:
+        self._location = open_location(backup_dir, on_progress)
+        self._recipients_file = recipients_file
+        self._on_progress = on_progress
+
+    def _read_recipients(self) -> list[AgeKey]:
+        return read_recipients(Path(self._recipients_file)) if self._recipients_file else []
+
+    def check_settings(self) -> None:
+        """Validate the settings without accessing the location."""
+        self._read_recipients()
+
+    def list_backups(self, cluster_id: int) -> list[BackupFile]:
+        return find_backups(self._location.list_files(), time.time(), cluster_id)
+
+    def store_backup(
+        self, cluster_id: int, node_id: int, started_at: float, snapshot_path: str, sha256: str
+    ) -> tuple[str, str, int, str]:
+        """Store the snapshot as a backup. Returns the backup's name, address, size and SHA-256."""
+        recipients = self._read_recipients()
+        name = backup_name(cluster_id, started_at, is_encrypted=bool(recipients))
+        with closing(read_snapshot_chunks(Path(snapshot_path), bytes.fromhex(sha256), recipients)) as chunks:
+            checksum = store_verified(self._location, chunks, name, unfinished_name(cluster_id, node_id))
+        return name, self._location.address(name), *checksum
+
+    def apply_retention(self, cluster_id: int, new_name: str, keep_count: int) -> None:
+        for name in find_expired_names(self._location.list_files(), time.time(), cluster_id, new_name, keep_count):
+            self._location.delete(name)
+            self._on_progress()
+
+
+def _send_line(text: str = "") -> None:
+    try:
+        sys.stdout.write(f"{text}\n")
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # Python would otherwise report the unsent output at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        sys.exit()
+
+
+def main() -> None:
+    """Serve requests. The first line of stdin has the settings, because `ps` would show command-line arguments."""
+    die_with_parent(os.getppid())
+    set_process_name(b"danube-backup")
+    # A service manager signals all processes of the node. The supervisor then stops this process.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    settings_line = sys.stdin.readline()
+    for line in sys.stdin:
+        method, *arguments = json.loads(line)
+        try:
+            backup_dir, recipients_file = json.loads(settings_line)
+            response = {"result": getattr(BackupTasks(backup_dir, recipients_file, _send_line), method)(*arguments)}
+        except DanubeRaftError as error:
+            response = {"error": error.message}
+        _send_line(json.dumps(response))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,28 @@
+"""One S3 server for the tests in this directory, and age keys."""
+
+import pytest
+from pyrage import x25519
+from s3_server import S3Server
+
+
+@pytest.fixture(scope="session")
+def shared_s3_server(tmp_path_factory):
+    with S3Server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(shared_s3_server, monkeypatch):
+    """The S3 server, which the `AWS_*` variables point to. Each test uses its own prefix."""
+    shared_s3_server.use(monkeypatch)
+    yield shared_s3_server
+    shared_s3_server.ensure_gateway()
+
+
+@pytest.fixture
+def key_files(tmp_path):
+    """The paths of a recipients file and of its identity file."""
+    identity = x25519.Identity.generate()
+    (tmp_path / "recipients.txt").write_text(f"{identity.to_public()}\n")
+    (tmp_path / "identity.txt").write_text(f"{identity}\n")
+    return str(tmp_path / "recipients.txt"), str(tmp_path / "identity.txt")

@@ -1,0 +1,203 @@
+"""The commands and a node's scheduled backups, with a real S3 server and encryption."""
+
+import gzip
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+import psutil
+import pytest
+from real_node import RealNode, embedded_node, until
+from s3_server import ACCESS_KEY_ID, BUCKET, SECRET
+from saved_snapshots import OLD_CLUSTER, save_snapshot
+
+from danube_raft import MetadataStore
+from danube_raft.backup.catalog import backup_name
+from danube_raft.backup.encryption import encrypt, read_recipients
+from danube_raft.config import Config
+from danube_raft.errors import DanubeRaftError
+from danube_raft.node.supervisor import backup_worker
+from danube_raft_cli.commands.snapshot_source import staged_input
+from danube_raft_cli.main import main
+
+VALUE = "a value that must never be stored in the clear"
+
+
+@pytest.fixture
+def run(capfd):
+    """Runs a command in this process, checks its exit code, and returns stdout, or stderr if it fails."""
+
+    def call(*arguments, code=0):
+        capfd.readouterr()
+        with pytest.raises(SystemExit) as exit_info:
+            main(list(map(str, arguments)))
+        out, err = capfd.readouterr()
+        assert exit_info.value.code == code, err
+        return err if code else out
+
+    return call
+
+
+@pytest.fixture(scope="module")
+def endpoints(tmp_path_factory):
+    """The option that selects a node with one key."""
+    with embedded_node(tmp_path_factory.mktemp("node") / "data") as node:
+        with MetadataStore(node.endpoint) as store:
+            store.put("/secret", VALUE)
+        yield "--endpoints", node.endpoint
+
+
+def encrypt_file(path, recipients_file):
+    with path.open("rb") as file:
+        return b"".join(encrypt(file, read_recipients(Path(recipients_file))))
+
+
+def test_every_command_reads_encrypted_backup_from_s3(s3, run, endpoints, key_files, tmp_path):
+    url, identity = f"s3://{BUCKET}/commands", ("--identity", key_files[1])
+    saved = json.loads(run("snapshot", "save", url, "--recipients-file", key_files[0], *endpoints, "-o", "json"))
+    (name,) = s3.names("commands")
+    stored = bytes(s3.client().get(f"commands/{name}").bytes())
+    assert (saved["file"], saved["file_sha256"]) == (f"{url}/{name}", sha256(stored).hexdigest())
+    assert VALUE.encode() not in stored
+    assert run("snapshot", "list", url, "--latest") == f"{url}/{name}\n"
+    for source in (url, f"{url}/", saved["file"]):
+        assert json.loads(run("snapshot", "status", source, *identity, "-o", "json"))["sha256"] == saved["sha256"]
+    assert "pass its private key with --identity" in run("snapshot", "status", url, code=2)
+    assert "keys: 1" in run("node", "recover", "--data-dir", tmp_path / "new", "--from", url, *identity)
+
+    run("delete", "/secret", *endpoints)
+    run("restore", "/", "--from", url, *identity, "--yes", *endpoints)
+    assert VALUE in run("get", "/secret", *endpoints)
+
+    (tmp_path / "dump").write_bytes(gzip.compress(run("export", "--from", url, *identity).encode()))
+    s3.client().put("dump.json.gz.age", encrypt_file(tmp_path / "dump", key_files[0]))
+    run("delete", "/secret", *endpoints)
+    run("import", f"s3://{BUCKET}/dump.json.gz.age", *identity, *endpoints)
+    assert VALUE in run("get", "/secret", *endpoints)
+
+
+def test_save_encrypts_to_file_and_directory(run, endpoints, key_files, tmp_path):
+    (directory := tmp_path / "out").mkdir()
+    for target in (directory / "named", directory):
+        run("snapshot", "save", target, "--recipient", Path(key_files[0]).read_text(), *endpoints)
+        run("snapshot", "status", target, "--identity", key_files[1])
+    assert [path.read_bytes()[:14] for path in directory.iterdir()] == [b"age-encryption"] * 2
+    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
+
+
+def test_save_checks_target_before_contacting_a_node(s3, run, endpoints):
+    assert "NoSuchBucket" in run("snapshot", "save", "s3://missing/a", *endpoints, code=1)
+    assert "not encrypted" in run("snapshot", "save", f"s3://{BUCKET}/named/a.age", *endpoints, code=2)
+    run("snapshot", "save", f"s3://{BUCKET}/named/a.snap", *endpoints)
+    assert s3.names("named") == ["a.snap"]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_truncated_latest_object_is_reported_as_corrupt(s3, run, key_files, tmp_path, is_encrypted):
+    path, prefix = save_snapshot(tmp_path), tmp_path.name
+    data = encrypt_file(path, key_files[0]) if is_encrypted else path.read_bytes()
+    older, newer = (f"{prefix}/{backup_name(OLD_CLUSTER, started_at, is_encrypted)}" for started_at in (0, 1))
+    s3.client().put(older, data)
+    s3.client().put(newer, data[:-1])
+    source = "--from", f"s3://{BUCKET}/{prefix}", "--identity", key_files[1]
+    assert f"{newer} is truncated" in run("node", "recover", "--data-dir", tmp_path / "new", *source, code=11)
+    assert not (tmp_path / "new").exists()
+
+
+def test_latest_skips_future_and_never_guesses_the_cluster(run, tmp_path):
+    assert "found no backup" in run("snapshot", "list", tmp_path, "--latest", code=2)
+    future, latest, other = (tmp_path / backup_name(*item) for item in ((1, time.time() + 9_000), (1, 5), (2, 9)))
+    for path in (future, latest, tmp_path / backup_name(1, 0)):
+        path.touch()
+    assert run("snapshot", "list", tmp_path, "--latest") == f"{latest}\n"
+    assert "(future)" in run("snapshot", "list", tmp_path).splitlines()[1]
+    other.touch()
+    assert f"{other}, {latest}" in run("snapshot", "status", tmp_path, code=2)
+    assert run("snapshot", "list", tmp_path, "--latest", "--cluster-id", 1) == f"{latest}\n"
+
+
+def test_decrypted_snapshot_has_no_name_on_disk(key_files, tmp_path, monkeypatch):
+    path = save_snapshot(tmp_path)
+    (tmp_path / "encrypted").write_bytes(encrypt_file(path, key_files[0]))
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    with staged_input(str(tmp_path / "encrypted"), key_files[1]) as staged_path:
+        assert staged_path.read_bytes() == path.read_bytes()
+        assert list((tmp_path / "tmp").iterdir()) == []
+
+
+@pytest.mark.parametrize(("module", "extra"), [("obstore.store", "s3"), ("pyrage", "age")])
+def test_command_names_missing_extra(s3, run, key_files, monkeypatch, module, extra):
+    monkeypatch.setitem(sys.modules, module, None)
+    error = run("snapshot", "status", f"s3://{BUCKET}", "--identity", key_files[1], code=2)
+    assert f"pip install 'danube-raft[{extra}]'" in error
+
+
+def find_worker(node):
+    for process in node.processes():
+        with suppress(psutil.NoSuchProcess):
+            if process.name() == "danube-backup":
+                return process
+    return None
+
+
+@pytest.mark.process
+def test_node_does_not_start_with_private_key_as_recipient(key_files, tmp_path):
+    node = RealNode(tmp_path / "data", backup_dir=tmp_path / "backups", backup_recipients_file=key_files[1])
+    addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
+    result = node.run("node", "start", "--data-dir", str(node.data_dir), *addresses)
+    assert result.returncode == 2
+    assert "is a private key" in result.stderr
+    assert "AGE-SECRET" not in result.stderr
+
+
+def test_stalled_worker_is_reported_and_killed(tmp_path, monkeypatch):
+    os.mkfifo(tmp_path / "never-written")
+    monkeypatch.setattr(backup_worker, "STALL_TIMEOUT_S", 0.5)
+    worker = backup_worker.BackupWorker(Config(backup_dir=".", backup_recipients_file=str(tmp_path / "never-written")))
+    with pytest.raises(DanubeRaftError, match="has not responded"):
+        worker.call("check_settings")
+    process = worker._process
+    worker.close()
+    assert process.wait(60) == -signal.SIGKILL
+
+
+@pytest.mark.process
+def test_scheduled_backups_survive_failures_of_s3_and_worker(s3, run, key_files, tmp_path):
+    url = f"s3://{BUCKET}/scheduled"
+    settings = {"backup_dir": url, "backup_recipients_file": key_files[0], "backup_ms": 1_000, "backup_keep": 2}
+    with RealNode(tmp_path / "data", progress_ms=100, **settings) as node, node.store() as store:
+        cluster_id = store.status()["cluster_id"]
+        foreign_name, future_name = backup_name(cluster_id + 1, 0), backup_name(cluster_id, time.time() + 86_400)
+        for name in (foreign_name, future_name):
+            s3.client().put(f"scheduled/{name}", b"x")
+        until(lambda: future_name not in s3.names("scheduled"), "retention to delete the future-dated backup")
+        assert not [
+            item.path for item in node.processes()[0].memory_maps() if "obstore" in item.path or "pyrage" in item.path
+        ]
+
+        s3.kill_gateway()
+        until(lambda: node.count_in_log("backup failed: .*Connection refused"), "a backup to fail")
+        store.put("/during-outage", VALUE)
+        until(lambda: "Connection refused" in run("doctor", "--endpoints", node.endpoint), "doctor to report it")
+        s3.ensure_gateway()
+        until(lambda: "the latest backup is" in run("doctor", "--endpoints", node.endpoint), "the next backup")
+
+        until(lambda: find_worker(node), "the backup process").kill()
+        until(lambda: node.count_in_log("the backup process terminated: killed by signal 9"), "the crash report")
+        backup_count = node.count_in_log("written and verified")
+        until(lambda: node.count_in_log("written and verified") > backup_count, "a backup after the crash")
+        reports = run("node", "status", "--endpoints", node.endpoint, "-o", "json") + node.log_path.read_text()
+        assert node.stop()[0] == 0
+        assert not node.survivors()
+    assert SECRET not in reports
+    assert ACCESS_KEY_ID not in reports
+    assert foreign_name in s3.names("scheduled")
+    latest = run("snapshot", "list", url, "--latest", "--cluster-id", cluster_id).strip()
+    assert '"count":1' in run("export", "/during-outage", "--from", latest, "--identity", key_files[1])
