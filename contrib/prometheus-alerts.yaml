@@ -77,6 +77,22 @@ groups:
           summary: "{{ $labels.job }} retains less history than configured"
           description: Raise history_max_bytes within the quota, or shorten the retention.
 
+      - alert: DanubeRaftMemoryFull
+        expr: max by (job) (danube_raft_low_memory) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} rejects writes because its store fills the memory of a node"
+          description: Delete keys, or give the node more memory. `danube-raft doctor` names the node.
+
+      - alert: DanubeRaftMemoryNearlyFull
+        expr: max by (job) (danube_raft_state_bytes / danube_raft_memory_capacity_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store of {{ $labels.job }} is at {{ $value | humanizePercentage }} of what fits in memory"
+          description: Delete unused keys, or give the nodes more memory.
+
       - alert: DanubeRaftSlowDisk
         expr: histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -14,7 +14,7 @@
     └── Fatal               the node or its data is unusable
         ├── Corrupt
         │   └── HistoryConflict
-        ├── StateLost, RaftStateLost, RemovedFromCluster
+        ├── StateLost, RaftStateLost, RemovedFromCluster, OutOfMemory
         ├── DiskFailed
         │   └── DiskFull
         └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
@@ -170,7 +170,7 @@ class Unauthenticated(Rejected):
 
 
 class NoSpace(Rejected):
-    """The store or the disk is full. Deletes and compactions are still accepted."""
+    """The store, the disk or the memory is full. Deletes and compactions are still accepted."""
 
     code = 21
 
@@ -266,6 +266,13 @@ class RemovedFromCluster(Fatal):
 
     code = 161
     exit_code = 17
+
+
+class OutOfMemory(Fatal):
+    """A process of the node ran out of memory."""
+
+    code = 163
+    exit_code = 18
 
 
 class ConfigInvalid(Fatal):

@@ -12,7 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, fault_reasons, missing_member_reasons
+from danube_raft.node.readiness import (
+    NOT_CAUGHT_UP_MESSAGE,
+    OUT_OF_MEMORY_REMEDY,
+    fault_reasons,
+    missing_member_reasons,
+)
 
 from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
@@ -59,6 +64,9 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.is_at_connection_limit:
         text = f"{node.name} rejects new clients because its client port has reached its connection limit"
         return Finding(PROBLEM, text, CONNECTION_LIMIT_ADVICE)
+    if OUT_OF_MEMORY_REMEDY in node.error:
+        cause, _, _ = node.error.partition(f"; {OUT_OF_MEMORY_REMEDY}")
+        return Finding(PROBLEM, f"{node.name} is not serving: {cause}", OUT_OF_MEMORY_REMEDY)
     is_reachable_by_leader = node.member.get("reachable")
     if not node.client_port_probe:
         return Finding(

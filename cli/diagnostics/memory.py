@@ -3,18 +3,50 @@
 from __future__ import annotations
 
 from danube_raft.config import MIB
+from danube_raft.node.memory_budget import describe_oversized_quota
 
 from ..output import format_bytes
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
-MIN_FREE_MEMORY_BYTES = 100 * MIB
+MIN_FREE_MEMORY_BYTES = 32 * MIB
 """Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
+CAPACITY_WARNING_RATIO = 0.8
+
+
+def _check_quota_fits(survey: Survey) -> list[Finding]:
+    findings = []
+    for node in survey.responding_nodes:
+        status = node.status
+        if "memory_limit_bytes" in status and (
+            finding := describe_oversized_quota(
+                status["quota_bytes"], status["memory_limit_bytes"], status["memory_limit_source"]
+            )
+        ):
+            text, advice = finding
+            findings.append(Finding(WARNING, f"{node.name}: {text}", advice))
+    return findings
+
+
+def _check_capacity(survey: Survey) -> list[Finding]:
+    """Warn before the store fills the memory. The `nodes` check reports a store that has filled it."""
+    statuses = [node.status for node in survey.responding_nodes if "memory_capacity_bytes" in node.status]
+    if not statuses or any(status["low_memory"] for status in statuses):
+        return []
+    status = min(statuses, key=lambda status: status["memory_capacity_bytes"])
+    state_bytes, capacity_bytes = status["state_bytes"], status["memory_capacity_bytes"]
+    if state_bytes <= CAPACITY_WARNING_RATIO * capacity_bytes or status["quota_bytes"] <= capacity_bytes:
+        return []
+    text = (
+        f"the store uses {format_bytes(state_bytes)} of the {format_bytes(capacity_bytes)} that fit in the memory of "
+        f"{survey.node_name(status['memory_node_id'])}"
+    )
+    return [Finding(WARNING, text, "delete unused keys, or give that node more memory")]
 
 
 def check_memory(survey: Survey) -> list[Finding]:
-    """Check that each node has enough memory for a snapshot, which may copy the whole state."""
-    findings, free_bytes_per_node = [], []
+    """Check that each node has enough memory for the quota, and for a snapshot, which may copy the whole state."""
+    findings, free_bytes_per_node = _check_quota_fits(survey) + _check_capacity(survey), []
     for node in survey.nodes_with_diagnostics:
         free_bytes, used_bytes = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
         if free_bytes is None:
@@ -35,5 +67,5 @@ def check_memory(survey: Survey) -> list[Finding]:
     return (
         findings_or_ok(findings, f"each node has at least {format_bytes(min(free_bytes_per_node))} available")
         if free_bytes_per_node
-        else []
+        else findings
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
+
 from ..output import format_duration
 from .election_log import merge_election_events
 from .finding import NOTE, OK, WARNING, Finding, findings_or_ok
@@ -64,6 +66,9 @@ def check_restarts(survey: Survey) -> list[Finding]:
                 f"{node.name} has restarted a process {restart_count_text}, most recently "
                 f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
             )
+            if text.endswith(OUT_OF_MEMORY_REMEDY):
+                findings.append(Finding(WARNING, text.removesuffix(f"; {OUT_OF_MEMORY_REMEDY}"), OUT_OF_MEMORY_REMEDY))
+                continue
             was_sigkilled = "SIGKILL" in diagnostics["restart_reason"]
             findings.append(
                 Finding(

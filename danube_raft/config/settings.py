@@ -162,6 +162,9 @@ class Config:
     low_space_bytes: int = setting(STORAGE, 512 * MIB, low=0,
         doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
             "size of the last snapshot if that is larger.")
+    memory_limit_bytes: int = setting(STORAGE, 0, low=0,
+        doc="Memory that the node may use, which limits the size of the store. With 0, the node uses the lowest of its "
+            "cgroup limits, its resource limits and the host's RAM. Specify it if other processes share that memory.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
             "size of the last snapshot if that is larger.")

@@ -221,6 +221,10 @@ class History:
             return target_revision
         return min(target_revision, max(events[0][MOD_REVISION], events[MAX_EVENTS_PER_COMPACTION][MOD_REVISION] - 1))
 
+    def reclaimable_bytes(self) -> int:
+        """Return how much a compaction to the current revision would free. This visits every superseded version."""
+        return _total_state_bytes([version for chain in self.chains.values() for version in chain])
+
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
         """Return the oldest revision's statistics, cached because a large revision can stay the oldest for long."""
         revision = self.events[0][MOD_REVISION]

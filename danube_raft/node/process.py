@@ -12,6 +12,7 @@ killing a stalled process.
 from __future__ import annotations
 
 import contextlib
+import errno
 import faulthandler
 import gc
 import logging
@@ -20,7 +21,7 @@ import resource
 import signal
 import sys
 
-from danube_raft.errors import Fatal
+from danube_raft.errors import Fatal, OutOfMemory
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system import logs
@@ -75,6 +76,12 @@ def raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
+def _exit_if_out_of_memory(error: Exception) -> None:
+    """Exit immediately if `error` is a failed allocation, because a report or a cleanup would need memory too."""
+    if isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM:
+        os._exit(OutOfMemory.exit_code)
+
+
 def run(process_name: str, boot: Boot) -> int:
     """Run one process until it is stopped, and return its exit code."""
     context = open_context()
@@ -97,6 +104,9 @@ def run(process_name: str, boot: Boot) -> int:
     except Fatal as error:
         endpoints[SUPERVISOR].send([FailureReport(error.code, error.message)])
         return error.exit_code
+    except Exception as error:
+        _exit_if_out_of_memory(error)
+        raise
     finally:
         for endpoint in endpoints.values():
             endpoint.close()
@@ -132,4 +142,8 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except Exception as uncaught_error:
+        _exit_if_out_of_memory(uncaught_error)
+        raise

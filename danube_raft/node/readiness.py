@@ -14,6 +14,16 @@ NOT_CAUGHT_UP_MESSAGE = (
     "and check that a majority of the nodes are running"
 )
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
+OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete keys or keep the higher limit"
+"""Ends the description of a process that ran out of memory."""
+
+
+def describe_low_memory(node_id: int, capacity_bytes: int) -> str:
+    """Return why the cluster rejects growth, and the remedy. `node_id` is the node with the lowest memory capacity."""
+    return (
+        f"not enough memory: node {node_id} cannot hold a store of more than {capacity_bytes // MIB} MiB, so writes "
+        "that need more space are rejected; delete keys, or give that node more memory"
+    )
 
 
 def _first_sentence(report: str) -> str:
@@ -59,6 +69,8 @@ def fault_reasons(status: CoreStatus) -> list[str]:
             f"no space: the disk of the data directory has {free_mib} MiB free, too little for writes that need space; "
             "free disk space"
         )
+    if status.get("low_memory"):
+        reasons.append(describe_low_memory(status["memory_node_id"], status["memory_capacity_bytes"]))
     if status.get("full"):
         reasons.append(
             "the store is full and rejects writes that increase its size; delete keys and compact the history, or "

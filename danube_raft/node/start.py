@@ -32,6 +32,8 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.node.memory_budget import apply_limit_setting, fit_settings_to_memory
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 from danube_raft.node.rejoin import ensure_identity
 from danube_raft.node.supervisor.backup_worker import check_backup_settings
 from danube_raft.node.supervisor.backups import BackupScheduler
@@ -40,6 +42,7 @@ from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.system import logs
+from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.output import relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
@@ -160,6 +163,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
     }
     config = replace(config, **paths)
+    config = fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
     check_libzmq()
     check_backup_settings(config)
     cluster_keys = read_cluster_keys(config)
@@ -194,6 +198,9 @@ def run(config: Config) -> int:
     except errors.Fatal as error:
         print(f"error: {error.message}", file=sys.stderr)  # noqa: T201 -- shows the user why the node exited
         return error.exit_code
+    except MemoryError:
+        print(f"error: the supervisor ran out of memory; {OUT_OF_MEMORY_REMEDY}", file=sys.stderr)  # noqa: T201
+        return errors.OutOfMemory.exit_code
 
 
 def main() -> int:

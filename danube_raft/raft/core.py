@@ -18,7 +18,7 @@ from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HAND
 from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, ClusterMemory, PendingSnapshot, RaftState
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -463,6 +463,24 @@ class Core:
         """Whether another node leads, its disk is nearly full, and no voter can replace it."""
         state = self._state
         return state.leader_id not in (0, state.node_id) and state.leader_low_space
+
+    @property
+    def memory_capacity_bytes(self) -> int:
+        """The size of the largest store that fits in this node's memory. The core reports it to the leader."""
+        return self._state.memory_capacity_bytes
+
+    @memory_capacity_bytes.setter
+    def memory_capacity_bytes(self, capacity_bytes: int) -> None:
+        self._state.memory_capacity_bytes = capacity_bytes
+
+    @property
+    def cluster_memory(self) -> ClusterMemory:
+        """The lowest memory capacity among the voters. A leader sets it, and its followers receive it."""
+        return self._state.cluster_memory
+
+    @cluster_memory.setter
+    def cluster_memory(self, cluster_memory: ClusterMemory) -> None:
+        self._state.cluster_memory = cluster_memory
 
     @property
     def passive(self) -> bool:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from danube_raft.config import NEVER
 from danube_raft.errors import HistoryConflict
-from danube_raft.raft.state import RaftState
+from danube_raft.raft.state import ClusterMemory, RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
 
@@ -67,7 +67,10 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
     state.commit_to(min(message.commit_index, state.verified_index))
     match_index = min(state.verified_index, state.writes.durable_index)
-    state.leader_low_space = message.low_space
+    state.leader_low_space = message.low_space and not message.is_memory_full
+    cluster_memory = (message.memory_capacity_bytes, message.memory_node_id, message.is_memory_full)
+    if cluster_memory != state.cluster_memory:
+        state.cluster_memory = ClusterMemory(*cluster_memory)
     reply = peer.HeartbeatReply(
         message.round,
         match_index,
@@ -75,6 +78,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         not state.passive,
         state.low_space,
         message.time_ms,
+        state.memory_capacity_bytes,
     )
     state.send(header.sender, reply)
 

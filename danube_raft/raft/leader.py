@@ -411,8 +411,14 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
     # Report low space only if no voter can become the leader. A voter that has not reported its disk space yet might,
     # so wait for its reply.
     low_space = state.low_space and not transfer.pick_target(state, include_unreported=True)
+    memory = state.cluster_memory
     heartbeat = peer.Heartbeat(
-        leader_state.reads.current_round, state.commit_index, time_ms, low_space, state.boot_nonce
+        leader_state.reads.current_round,
+        state.commit_index,
+        time_ms,
+        low_space or memory.is_full,
+        state.boot_nonce,
+        *memory,
     )
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:

@@ -43,6 +43,17 @@ CANDIDATE = "candidate"
 LEADER = "leader"
 
 
+class ClusterMemory(NamedTuple):
+    """The memory fields of `peer.Heartbeat`. The core only carries them."""
+
+    capacity_bytes: int
+    node_id: int
+    is_full: bool
+
+
+UNKNOWN_CLUSTER_MEMORY = ClusterMemory(0, 0, False)
+
+
 class PendingSnapshot(NamedTuple):
     """A snapshot whose last entry is (index, term), and which is being installed by write `seq`.
 
@@ -145,6 +156,9 @@ class RaftState:
         self.pending_snapshot: PendingSnapshot | None = None
         # Whether this node's disk is nearly full; whether the leader's is, and no voter can replace it.
         self.low_space = self.leader_low_space = False
+        self.memory_capacity_bytes = 0
+        self.cluster_memory = UNKNOWN_CLUSTER_MEMORY
+        """What this node sends as the leader, or has last received from a leader."""
         # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
         self.is_state_loaded = False
         self.leader_contact_at = now

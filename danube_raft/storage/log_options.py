@@ -37,6 +37,8 @@ def log_options() -> rocksdict.Options:
     options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_TRIGGER)
     options.set_max_bytes_for_level_base(MAX_LEVEL_1_BYTES)
     options.set_max_background_jobs(2)
+    # By default, opening starts 16 threads, whose stacks can exceed a resource limit on memory.
+    options.set_max_file_opening_threads(2)
     options.set_keep_log_file_num(MAX_INFO_LOG_FILES)
     options.set_max_log_file_size(MAX_INFO_LOG_BYTES)
     options.set_max_manifest_file_size(MAX_MANIFEST_BYTES)

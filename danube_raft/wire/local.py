@@ -58,6 +58,13 @@ class Applied(NamedTuple):
     feature_level: int = 1
 
 
+class MemoryCapacity(NamedTuple):
+    """The size of the largest store that fits in this node's memory (0: unknown), and the store's current size."""
+
+    capacity_bytes: int
+    state_bytes: int
+
+
 class StatusRequest(NamedTuple):
     """Request the consensus process's part of `status`, or of `diagnostics`."""
 
@@ -179,15 +186,19 @@ class Role(NamedTuple):
     is_member: bool = True
 
 
-class DiskSpaceStatus(NamedTuple):
-    """Disk space status.
+class SpaceStatus(NamedTuple):
+    """The status of the disk space and of the memory.
 
     `low` means that this node's disk is nearly full, or that the leader's is and it cannot transfer leadership. If
-    `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index.
+    `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index. The other fields are
+    those of `peer.Heartbeat`.
     """
 
     low: bool
     read_only_index: int = -1
+    memory_capacity_bytes: int = 0
+    memory_node_id: int = 0
+    is_memory_full: bool = False
 
 
 class StatusReply(NamedTuple):
@@ -493,9 +504,10 @@ Message = (
     Propose | ReadIndex | Applied | SnapshotDone | RequestSnapshot | StatusRequest | Committed | ProposeRejected
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge | InstallPoint | Recovered | Durable
     | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop | CheckSnapshot | SnapshotUnusable
-    | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | DiskSpaceStatus
+    | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
+    | MemoryCapacity
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

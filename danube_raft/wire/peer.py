@@ -114,6 +114,10 @@ class Heartbeat(NamedTuple):
 
     `commit_index` is the leader's commit index, which may be beyond the end of the receiver's log. `low_space` means
     that the leader's disk is nearly full and it cannot transfer leadership. `boot_nonce` is as in AppendEntries.
+
+    `memory_capacity_bytes` is the size of the largest store that fits in the memory of every voter, or 0 if unknown.
+    `memory_node_id` is the voter that imposes it. `is_memory_full` means that the store has reached that size.
+    `low_space` is then set too, for nodes of 0.3.0.
     """
 
     round: int
@@ -121,6 +125,9 @@ class Heartbeat(NamedTuple):
     time_ms: int
     low_space: bool = False
     boot_nonce: int = 0
+    memory_capacity_bytes: int = 0
+    memory_node_id: int = 0
+    is_memory_full: bool = False
 
 
 class HeartbeatReply(NamedTuple):
@@ -128,7 +135,7 @@ class HeartbeatReply(NamedTuple):
 
     (`match_index`, `match_term`) is the last entry that is known to match the leader's log; a committed entry always
     matches. `time_ms` echoes the heartbeat's time, so that the leader can measure the round trip; 0 if it is not
-    echoed.
+    echoed. `memory_capacity_bytes` is the size of the largest store that fits in the sender's memory; 0 if unknown.
     """
 
     round: int
@@ -137,6 +144,7 @@ class HeartbeatReply(NamedTuple):
     counted: bool
     low_space: bool = False
     time_ms: int = 0
+    memory_capacity_bytes: int = 0
 
 
 class CompareLog(NamedTuple):

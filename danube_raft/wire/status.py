@@ -191,6 +191,16 @@ class KvStatus(_SharedStatus, total=False):
     """In a new cluster, the members that have yet to report their feature level; empty otherwise."""
     full: bool
     """Whether the store has reached its quota."""
+    low_memory: bool
+    """Whether the store has reached `memory_capacity_bytes`, so that the node rejects writes that need more space."""
+    memory_capacity_bytes: int
+    """Size of the largest store that fits in the memory of this node and of every voter, in bytes."""
+    memory_node_id: int
+    """The ID of the node whose memory determines `memory_capacity_bytes`."""
+    memory_limit_bytes: int
+    """This node's memory limit, in bytes; absent if it is unknown."""
+    memory_limit_source: str
+    """What imposes the memory limit: `cgroup`, `RAM`, `RLIMIT_AS`, `RLIMIT_DATA` or `memory_limit_bytes`."""
     alarms: Sequence[tuple[int, str]]
     """The member ID and kind of each active alarm."""
     auth_enabled: bool

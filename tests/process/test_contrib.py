@@ -191,6 +191,8 @@ def test_promtool_accepts_all_queries(tmp_path):
             ["DiskFull", "StoreNearlyFull"],
         ),
         ({"danube_raft_state_bytes": (1.8e9,), "etcd_server_quota_backend_bytes": (1 << 33,)}, []),
+        ({"danube_raft_low_memory": (0, 1)}, ["MemoryFull"]),
+        ({"danube_raft_state_bytes": (900,), "danube_raft_memory_capacity_bytes": (1_000,)}, ["MemoryNearlyFull"]),
         ({"danube_raft_state_bytes": (900,), "etcd_server_quota_backend_bytes": (1_000,)}, ["StoreNearlyFull"]),
         ({"danube_raft_history_cut_short": (0, 1)}, ["HistoryCutShort"]),
     ],

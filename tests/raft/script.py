@@ -319,8 +319,9 @@ class Script:
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
         # Unusual values are printed only when they occur.
-        if not fields.get("low_space"):
-            fields.pop("low_space", None)
+        for field in ("low_space", "memory_capacity_bytes", "memory_node_id", "is_memory_full"):
+            if not fields.get(field):
+                fields.pop(field, None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())
         return f"{name} {text}" + ("" if entries is None else f" {_format_entries(entries) or '(empty)'}")
 

@@ -367,7 +367,7 @@ class Node:
             report_to_checker(ReadIndexReturned(self.node_id, message.id, message.index))
         elif isinstance(message, local.LogChunk):
             self.counts["log_chunks"] += 1
-        elif isinstance(message, local.DiskSpaceStatus):
+        elif isinstance(message, local.SpaceStatus):
             self.low_space = message.low
             self.counts["low_on_space"] += message.low
         else:

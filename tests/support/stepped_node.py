@@ -31,6 +31,7 @@ from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
+from danube_raft.node.system.host import Host
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
@@ -86,7 +87,12 @@ class SteppedNode:
         identity = Identity(self.node_id, CLUSTER_ID, self.boot_epoch)
         self.open = False
         boot = Boot(self.config, identity, self.founding, 1, self.read_only, self.replaces)
-        self.kv = KvServer(boot, Counter(), SnapshotFiles(self.snapshots, Counter(), read_only=self.read_only))
+        self.kv = KvServer(
+            boot,
+            Counter(),
+            SnapshotFiles(self.snapshots, Counter(), read_only=self.read_only),
+            host=Host(memory_limit=self.read_memory_limit),
+        )
         self.consensus = Consensus(boot, self._random, lambda: self.wall_ms, Counter())
         self.log = LogWriter(boot, self.disk, self.mark, SnapshotIo(self.snapshots, CLUSTER_ID))
         self.handlers = {LOG: self.log, CONSENSUS: self.consensus, KV: self.kv}
@@ -94,6 +100,9 @@ class SteppedNode:
         for handler in self.handlers.values():
             handler.start(self.now)
         self.settle()
+
+    def read_memory_limit(self):
+        """The host's memory limit, which is unknown unless a subclass overrides this."""
 
     def _next_boot(self):
         return self.boot_epoch + 1

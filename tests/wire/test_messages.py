@@ -63,7 +63,7 @@ LOCAL_MESSAGES = [
     local.Chain(9, 3, b"c"),
     local.Chunk(9, 3, 4, b"data"),
     local.ChunkStaged(9, 3, 8, False),
-    local.DiskSpaceStatus(True, 9),
+    local.SpaceStatus(True, 9),
     local.FreeSpace(9),
     local.LeaderRequest(9, ("remove", 4)),
     local.LeaderResult(9, (0, "x")),
@@ -77,6 +77,7 @@ LOCAL_MESSAGES = [
     local.Outline(2, 6, 9, b"t", 10, b"c"),
     local.CompareEntry(6, ENTRY),
     local.EntryCompared(6, True),
+    local.MemoryCapacity(9, 4),
 ]  # fmt: skip
 
 

@@ -12,6 +12,8 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
   be committed (`Core.read_only_node_commit_index`).
 - To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
+
+The status for the kv-server includes the cluster's memory capacity (`memory_capacity.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, Config
 from danube_raft.raft.core import Core
-from danube_raft.wire.local import DiskSpaceStatus
+from danube_raft.wire.local import SpaceStatus
 
 LEADER_TRANSFER_INTERVAL_MS = 60_000
 LEADER_TRANSFER_RETRY_MS = 1_000
@@ -44,7 +46,7 @@ class DiskSpace:
         self.last_snapshot_bytes = 0
         self._low_space_threshold_bytes = config.low_space_bytes
         self._next_leader_transfer_at = 0
-        self._last_reported_status = (False, -1)
+        self._last_reported_status = SpaceStatus(low=False)
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
@@ -68,7 +70,7 @@ class DiskSpace:
                     extra={"fields": log_fields},
                 )
 
-    def tick(self, core: Core, now: int) -> list[DiskSpaceStatus]:
+    def tick(self, core: Core, now: int) -> list[SpaceStatus]:
         """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.is_low
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
@@ -79,8 +81,9 @@ class DiskSpace:
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        space_status = (self.is_low or core.leader_low_space or core.passive, core.read_only_node_commit_index)
+        is_low = self.is_low or core.leader_low_space or core.passive
+        space_status = SpaceStatus(is_low, core.read_only_node_commit_index, *core.cluster_memory)
         if space_status == self._last_reported_status:
             return []
         self._last_reported_status = space_status
-        return [DiskSpaceStatus(*space_status)]
+        return [space_status]

@@ -34,6 +34,7 @@ from danube_raft.node.consensus.history_check import HistoryCheck, HistoryRespon
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
+from danube_raft.node.consensus.memory_capacity import MemoryCapacities
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
@@ -69,7 +70,7 @@ Each message wakes the kv-server, which costs several times as much as applying 
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
 _MESSAGE_TYPES_FOR_DIAGNOSTICS = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
-"""Messages that reveal a round-trip time or the cause of an election."""
+"""Messages that reveal a round-trip time, a memory capacity or the cause of an election."""
 _NON_MEMBER_MESSAGE_TYPES = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
 """Messages accepted from a node that has authenticated with only the cluster key."""
 
@@ -114,6 +115,7 @@ class Consensus(Handler):
         self._leaderless_logger = LeaderlessLogger(nodes)
         self._elections = Elections(config, identity.node_id, nodes)
         self._disk_space = DiskSpace(config, self._elections.record_leader_transfer)
+        self._memory_capacities = MemoryCapacities(identity.node_id)
         self._round_trips = RoundTrips()
         self._fsync_samples = Samples()
         self._boot_nonce = random.randrange(1, 1 << 63)
@@ -151,6 +153,7 @@ class Consensus(Handler):
             **dict.fromkeys((local.Chain, local.Chunk, local.ChunkStaged), self._on_log_snapshot_message),
             # From the kv-server.
             local.Applied: self._on_entries_applied,
+            local.MemoryCapacity: self._on_memory_capacity,
             local.StatusRequest: self._on_status_request,
             local.TransferLeadership: self._on_leader_transfer_request,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
@@ -197,6 +200,7 @@ class Consensus(Handler):
             core.tick(now)
         if is_housekeeping_due := now >= self._housekeeping_due_at:
             self._member_changes.tick(core, now)
+            self._memory_capacities.tick(core, now)
             self._kv_outbox += self._disk_space.tick(core, now)
         output = core.take_output()
         self._dispatch_raft_output(output, now)
@@ -329,6 +333,9 @@ class Consensus(Handler):
         self._kv_startup_applied_index = message.index
         if self._core is not None:
             self._core.on_state_loaded(message.index, now)
+
+    def _on_memory_capacity(self, message: local.MemoryCapacity, now: int) -> None:  # noqa: ARG002
+        self._memory_capacities.own_report = message
 
     def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
         # Respond immediately: a status report needs neither the log nor the state.
@@ -498,6 +505,7 @@ class Consensus(Handler):
             self._elections.record_election_message(header.term, message, now)
         elif header.term == core.term and core.role == "leader":
             self._elections.record_heartbeat_reply(now)
+            self._memory_capacities.record_peer_capacity(header.sender, message.memory_capacity_bytes, now)
             if message.time_ms:
                 self._round_trips.observe(header.sender, max(0, core.cluster_time(now) - message.time_ms))
 

@@ -5,9 +5,9 @@
   so that clients try another node. Only stale reads and watches need no leader: they are admitted once the node has
   applied everything that it had itself recorded as committed. The client port opens when the node has caught up, or one
   election timeout after the start, so that a node without a leader can report its condition.
-- A write is rejected if it is too large or the disk is nearly full. Commands that free space or keep leases alive are
-  rejected only by a node that was started on a full disk. Disk space is not checked at apply time, because replicas
-  have different disks and would diverge.
+- A write is rejected if it is too large, the disk is nearly full, or the store fills the memory (`memory_monitor.py`).
+  Commands that free space or keep leases alive are rejected only by a node that was started on a full disk. Disk space
+  and memory are not checked at apply time, because they differ between replicas, which would diverge.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
 - A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
@@ -35,9 +35,11 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort
+from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_levels, level_1, level_2
@@ -45,14 +47,13 @@ from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUS
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
-from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
+from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
 UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
 SHUTDOWN_WAIT_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
-ENOUGH_DISK_SPACE_STATUS = DiskSpaceStatus(low=False)
 UNKNOWN_INDEX = -1
 FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
@@ -65,14 +66,16 @@ log = logging.getLogger("danube_raft.kv_server")
 class Admission(Service):
     """Admits or rejects requests, and tracks whether the node has caught up."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, memory: MemoryMonitor, batches: BatchQueue) -> None:
         self.messages = {
             ReadReady: self._on_read_ready,
-            DiskSpaceStatus: self._on_disk_space_status,
+            SpaceStatus: self._on_space_status,
             TransferLeadershipReply: self._on_leadership_transfer_reply,
         }
         self.caught_up = False
         self._replica = replica
+        self._memory = memory
+        self._batches = batches
         self._catch_up_target_index = UNKNOWN_INDEX
         """Reads are served once everything up to this index is applied."""
         self._send_read_index_at = NEVER
@@ -80,7 +83,7 @@ class Admission(Service):
         self._initial_commit_index = UNKNOWN_INDEX
         """Stale reads are served once everything that was known to be committed at the start is applied."""
         self._client_port_open_deadline = NEVER
-        self._disk_space_status = ENOUGH_DISK_SPACE_STATUS
+        self._space_status = SpaceStatus(low=False)
         self._shutdown_deadline = NEVER
         self._leadership_transfer_reply: TransferLeadershipReply | None = None
 
@@ -132,19 +135,22 @@ class Admission(Service):
         feature_levels.check_operation(OPERATIONS[request.fields[OP]], machine.feature_level)
 
     def check_space(self, request: ClientRequest) -> None:
-        """Raise NoSpace if there is not enough disk space for this write.
+        """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.
 
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
-        if self._disk_space_status == ENOUGH_DISK_SPACE_STATUS or OPERATIONS[request.fields[OP]].kind != WRITE:
+        pending_write_bytes = self._batches.waiting_bytes
+        fits_window = pending_write_bytes + request.size <= self._memory.write_window_bytes
+        if (fits_window and not self._space_status.low) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
-        if self._disk_space_status.read_only_index >= 0:
+        if self._space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
-        if self._disk_space_status.low and needs_space(
-            machine.history, machine.leases, parse_operation(request.fields)
-        ):
+        if not needs_space(machine.history, machine.leases, parse_operation(request.fields)):
+            return
+        if self._space_status.low:
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
+        self._memory.check_growth(pending_write_bytes)
 
     # ---------------------------------------------------------------- catching up
 
@@ -168,11 +174,11 @@ class Admission(Service):
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
 
-    def _on_disk_space_status(self, disk_space_status: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._disk_space_status = disk_space_status
-        if disk_space_status.read_only_index >= 0:
+    def _on_space_status(self, space_status: SpaceStatus, now: int) -> None:  # noqa: ARG002
+        self._space_status = space_status
+        if space_status.read_only_index >= 0:
             # This node never stores anything after that index.
-            self._catch_up_target_index, self._send_read_index_at = disk_space_status.read_only_index, NEVER
+            self._catch_up_target_index, self._send_read_index_at = space_status.read_only_index, NEVER
             self.wake()
 
     def tick(self, now: int) -> None:

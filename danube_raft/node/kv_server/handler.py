@@ -49,6 +49,7 @@ from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
+from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
@@ -124,10 +125,11 @@ class KvServer(Handler):
         read_queue = self._read_queue = ReadQueue(replica)
         self.snapshots = SnapshotService(replica, read_queue, files, start_job, self._replace_state)
         self.watches = WatchService(replica, read_queue)
-        self.admission = Admission(replica)
-        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, read_queue)
+        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up)
+        self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
+        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
         query_handlers = {**UserQueries(replica, self.access).handlers, "quota": quota_service.read_quota}
@@ -138,13 +140,14 @@ class KvServer(Handler):
         level_confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
+            self._memory,
             DigestService(
                 replica, self.admission, self.writes, files.store, start_job, self._level_raiser, level_confirmation
             ),
             self._level_raiser,
             quota_service,
             level_confirmation,
-            Housekeeping(replica, self.writes, lambda: self.admission.caught_up),
+            Housekeeping(replica, self.writes, lambda: self.admission.caught_up, self._memory),
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
@@ -361,6 +364,8 @@ class KvServer(Handler):
         self._applied_index_reporter.record_applied(applied_bytes, now)
         if replica.applied_bytes >= self.snapshots.wakeup_applied_bytes_threshold:
             self.snapshots.wake()
+        if replica.applied_bytes >= self._memory.wakeup_applied_bytes_threshold:
+            self._memory.wake()
         duration_ns = self._stopwatch() - started_ns
         self._unreported_apply_times_ns.append(duration_ns)
         self._applied_entry_count += len(message.entries)

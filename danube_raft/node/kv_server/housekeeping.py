@@ -13,6 +13,9 @@ the leader was paused. The expiry then has no effect, and the timestamp of its e
 
 Every node, whatever its role, also tracks the age of its history (`retention.py`) and releases unused memory
 (`memory.py`).
+
+If the store fills the memory, the leader also compacts retained history, oldest first, because deleted values occupy
+memory until they are compacted. It does so only if that lets the cluster accept writes again.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from collections.abc import Callable
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
+from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.service import ProposalPacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
@@ -29,15 +33,22 @@ from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import KvStatus
+from danube_raft.wire.local import SpaceStatus
+from danube_raft.wire.records import MOD_REVISION
 
 HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
+FULL_MEMORY_CHECK_INTERVAL_MS = 1_000
+"""The delay before history is compacted to free memory, so that a brief shortage does not discard it."""
 
 
 class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
-    def __init__(self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool]) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor) -> None:
+        self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
+        self._memory = memory
+        self._next_full_memory_check_at = 0
         self._replica = replica
         self._write_service = write_service
         self._is_caught_up = is_caught_up
@@ -109,11 +120,29 @@ class Housekeeping(Service):
         pacer.update(now)
         if now >= pacer.ready_at:
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
+            revision = revision or self._find_revision_that_frees_memory(now)
             if revision is None:
                 return
             pacer.record_proposal(now)
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
+
+    def _find_revision_that_frees_memory(self, now: int) -> int | None:
+        """Return the next revision to compact to while the store fills the memory, or None if that would not help."""
+        memory, machine = self._memory, self._replica.machine
+        excess_bytes = machine.state_bytes - memory.capacity_bytes
+        if memory.full_since == NEVER or excess_bytes < 0:
+            return None
+        check_at = max(memory.full_since + FULL_MEMORY_CHECK_INTERVAL_MS, self._next_full_memory_check_at)
+        if now < check_at:
+            self.wake(check_at)
+            return None
+        history = machine.history
+        if not history.events or history.reclaimable_bytes() <= excess_bytes:
+            self._next_full_memory_check_at = now + FULL_MEMORY_CHECK_INTERVAL_MS
+            return None
+        # Each step drops at most the older half of the events.
+        return history.next_compaction_step(history.events[len(history.events) // 2][MOD_REVISION])
 
     def _on_compaction_applied(self) -> None:
         """Check again, because a single command may not have compacted everything that is due."""

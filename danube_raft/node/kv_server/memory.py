@@ -28,6 +28,12 @@ RELEASE_MAX_STATE_BYTES = 128 * MIB
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
+def trim_heap() -> None:
+    """Return the free pages of the C heap to the operating system."""
+    if _malloc_trim is not None:
+        _malloc_trim(ctypes.c_size_t(0))
+
+
 class ShrinkDetector:
     """Tracks the peak size of a state. A decrease of less than `min_shrink_bytes` is ignored."""
 
@@ -64,5 +70,4 @@ class MemoryRelease:
         self._shrink_detector.reset()
         machine.history.shrink_hash_tables()
         machine.sessions.reallocate()
-        if _malloc_trim is not None:
-            _malloc_trim(ctypes.c_size_t(0))
+        trim_heap()

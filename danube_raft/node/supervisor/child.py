@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from danube_raft.errors import DanubeRaftError, Fatal, code_name
 from danube_raft.node.supervisor.view import ProcessView
@@ -28,7 +28,15 @@ ERROR_REPORT_WAIT_MS = 500
 class Child:
     """One child process and its connection to the supervisor."""
 
-    def __init__(self, process: subprocess.Popen[bytes], edge: LocalEdge, view: ProcessView) -> None:
+    def __init__(
+        self,
+        process: subprocess.Popen[bytes],
+        edge: LocalEdge,
+        view: ProcessView,
+        diagnose_exit: Callable[[int], DanubeRaftError | None] = lambda _: None,
+    ) -> None:
+        """`diagnose_exit` derives an error from the exit code, for a process that could not report one."""
+        self._diagnose_exit = diagnose_exit
         self.name = view.name
         self.process = process
         self.edge = edge
@@ -49,6 +57,7 @@ class Child:
         exit_code = self.process.poll()
         if exit_code is None:
             return None
+        self.error = self.error or self._diagnose_exit(exit_code)
         exit_status = f"killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f"exit code {exit_code}"
         error_suffix = "" if self.error is None else f": {self.error.message}"
         return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{error_suffix}"

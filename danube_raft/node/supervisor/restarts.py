@@ -14,6 +14,8 @@
   stays down even if it served in between, because such a disk eventually loses data and the other nodes have replicas.
 - Two kinds of restart do not count as failures: rejoining with a new node ID after the disk lost a vote or acknowledged
   entries, and entering or leaving read-only mode (`FullDisk`). A full disk never makes a node exit.
+- Nor does a lack of memory, because the running supervisor names the cause, and the limit may be raised at any time.
+  These restarts have a longer backoff, because each one loads the store.
 
 Times are passed as arguments. This module does not start or stop processes.
 """
@@ -46,6 +48,9 @@ READ_ONLY_BACKOFF_INITIAL_MS = 1_000
 READ_ONLY_BACKOFF_MAX_MS = 300_000
 NO_SPACE_RETRY_MS = 5_000
 """The delay between starts while the disk is too full even for a read-only node."""
+
+OUT_OF_MEMORY_DELAY_STEP_MS = 5_000
+OUT_OF_MEMORY_DELAY_MAX_MS = 30_000
 
 _PERMANENT_ERRORS = (errors.Corrupt, errors.NewerFormat, errors.ConfigInvalid, errors.RemovedFromCluster)
 
@@ -147,6 +152,7 @@ class RestartPolicy:
         self._disk_failed_at: int | None = None
         self.failures = 0
         self._startup_failure_count = 0
+        self._out_of_memory_delay_ms = 0
 
     def next_delay_ms(self, outcome: BootOutcome) -> int:
         """Return the delay in ms before the next start. Raises Fatal if the node must stay down."""
@@ -164,7 +170,11 @@ class RestartPolicy:
         if isinstance(error, errors.DiskFailed):
             self._record_disk_failure(error, outcome.ended_at)
         if outcome.was_stable:
-            self.failures = self._startup_failure_count = 0
+            self.failures = self._startup_failure_count = self._out_of_memory_delay_ms = 0
+        if isinstance(error, errors.OutOfMemory):
+            delay_ms = self._out_of_memory_delay_ms
+            self._out_of_memory_delay_ms = min(delay_ms + OUT_OF_MEMORY_DELAY_STEP_MS, OUT_OF_MEMORY_DELAY_MAX_MS)
+            return delay_ms
         self.failures += 1
         self._startup_failure_count = 0 if outcome.ready_at else self._startup_failure_count + 1
         self._check_crash_loop(outcome.reason)

@@ -39,9 +39,11 @@ from danube_raft.node.supervisor.child import (
     is_root_cause,
 )
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
+from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector, reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.system.memory import SystemMemory, read_resource_limits
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import drain, monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir
@@ -71,6 +73,12 @@ def _print_line(line: str) -> None:
     # The node keeps running if the reader has closed the pipe.
     with contextlib.suppress(OSError):
         print(line, flush=True)  # noqa: T201
+
+
+def _child_environment() -> dict[str, str]:
+    # glibc reserves 64 MiB of address space for the heap of each thread, which RLIMIT_AS counts as used.
+    has_address_space_limit = any(limit.source == "RLIMIT_AS" for limit in read_resource_limits())
+    return ({"MALLOC_ARENA_MAX": "1"} if has_address_space_limit else {}) | os.environ
 
 
 class Supervisor:
@@ -111,6 +119,7 @@ class Supervisor:
         self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
+        self._out_of_memory_detector = OutOfMemoryDetector(SystemMemory())
         self._restart_policy = RestartPolicy(config, self._full_disk)
         self._watchdog_ms_by_process = {
             LOG: config.log_stuck_ms,
@@ -135,8 +144,7 @@ class Supervisor:
                     delay_ms,
                     extra={"fields": log_fields},
                 )
-                # All children have exited, so only a shutdown request can interrupt this delay.
-                if self._await_event(delay_ms, self._stop_descriptors):
+                if self._await_restart(outcome, delay_ms):
                     return 0
             self._view.mark_stopping()
             self._systemd.notify_stopping()
@@ -148,6 +156,24 @@ class Supervisor:
             self._kill_children()
             # An error may have left a socket open, which would block `term` forever.
             self._context.destroy(linger=0)
+
+    def _await_restart(self, outcome: BootOutcome, delay_ms: int) -> bool:
+        """Wait until the next start is due. Returns True on a shutdown request."""
+        if delay_ms and isinstance(outcome.error, errors.OutOfMemory):
+            view, ping_watchdog = self._view, self._systemd.ping_watchdog
+            with contextlib.suppress(errors.PortInUse):
+                reject_requests(
+                    self._config,
+                    view.identity,
+                    view.keys,
+                    outcome.reason,
+                    delay_ms,
+                    self._stop_descriptors,
+                    ping_watchdog,
+                )
+                delay_ms = 0
+        # All children have exited, so only a shutdown request can interrupt this delay.
+        return self._await_event(delay_ms, self._stop_descriptors)
 
     # ---------------------------------------------------------------- start
 
@@ -198,7 +224,12 @@ class Supervisor:
         except OSError as error:
             ipc_channel.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
-        child = Child(process, ipc_channel, ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()))
+        child = Child(
+            process,
+            ipc_channel,
+            ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()),
+            lambda exit_code: self._out_of_memory_detector.diagnose_exit(exit_code, monotonic_ms()),
+        )
         # A broken pipe means that the child has already exited. `_monitor` determines the cause.
         with contextlib.suppress(BrokenPipeError):
             child.stdin.write(boot.to_line())
@@ -215,6 +246,7 @@ class Supervisor:
             cwd=self._config.data_dir,
             pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
             process_group=0,
+            env=_child_environment(),
         )
 
     # ---------------------------------------------------------------- watch
@@ -230,6 +262,7 @@ class Supervisor:
             for child in self._children:
                 self._receive(child, now)
             self._log_long_operations(now)
+            self._out_of_memory_detector.poll(now)
             self._publish_status()
             if is_stop_requested:
                 return None
@@ -266,6 +299,8 @@ class Supervisor:
             if root_cause is not None or remaining_ms <= 0:
                 failed_child = root_cause or find_crashed_child(self._children) or exited_child
                 self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())
+                if isinstance(failed_child.error, errors.OutOfMemory):
+                    self._error = failed_child.error
                 return f"{failed_child.describe_exit()}"
             self._await_event(remaining_ms)
 

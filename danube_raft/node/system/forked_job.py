@@ -21,6 +21,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
+from danube_raft.node.system.memory import prefer_as_oom_victim
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 
 JobSteps: TypeAlias = Generator[None, bytes, bytes]
@@ -201,6 +202,7 @@ class ForkedJob:
       it waits closes with the parent.
     - It runs no signal handlers. It does not collect garbage, because that would copy the memory pages of all objects.
       It runs at a lower priority, but not the lowest, at which it would never finish on a busy machine.
+    - The OOM killer chooses it before its parent, because a failed job is only retried.
     - It uses none of its parent's sockets, threads, locks or loggers, and never returns into the parent's code: it
       always exits through `os._exit`.
     """
@@ -253,7 +255,7 @@ class ForkedJob:
         self._close_pipes()
         self.pid = 0
         exit_code = os.waitstatus_to_exitcode(status)
-        reason = data.decode(errors="replace") or f"the child process exited with status {exit_code}"
+        reason = data.decode(errors="replace") or _describe_exit(exit_code)
         self._outcome = JobFailure(reason) if exit_code else data
         return self._outcome
 
@@ -266,6 +268,17 @@ class ForkedJob:
             if fd is not None:
                 os.close(fd)
         self._to_child_fd = self._from_child_fd = None
+
+
+def _describe_exit(exit_code: int) -> str:
+    hint = " (SIGKILL), probably because the node is out of memory" if exit_code == -signal.SIGKILL else ""
+    return f"the child process exited with status {exit_code}{hint}"
+
+
+def _describe_error(error: BaseException) -> str:
+    if isinstance(error, MemoryError):
+        return "the child process ran out of memory"
+    return error.message if isinstance(error, DiskFailed) else repr(error)
 
 
 def _child_main(
@@ -281,8 +294,7 @@ def _child_main(
         finally:
             error = sys.exception()
             if error is not None:
-                reason = error.message if isinstance(error, DiskFailed) else repr(error)
-                os.write(write_fd, reason.encode(errors="replace")[:PIPE_MESSAGE_MAX_BYTES])
+                os.write(write_fd, _describe_error(error).encode(errors="replace")[:PIPE_MESSAGE_MAX_BYTES])
     finally:
         os._exit(exit_code)
 
@@ -313,6 +325,7 @@ def _prepare_child(name: bytes, parent_pid: int, pipes: tuple[int, int]) -> None
     _close_other_descriptors(pipes)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.nice(NICENESS)
+    prefer_as_oom_victim()
 
 
 def _close_other_descriptors(pipes: tuple[int, int]) -> None:

@@ -6,18 +6,17 @@ A handler never reads these directly. It is given a `Host`, which in tests and i
 from __future__ import annotations
 
 import os
-import re
 import resource
 import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_counters
 from danube_raft.wire.status import HostDiagnostics
-
-CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
 class Host(NamedTuple):
@@ -25,43 +24,15 @@ class Host(NamedTuple):
 
     facts: Callable[[], HostDiagnostics] = HostDiagnostics
     peer_address: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
+    memory_limit: Callable[[], MemoryLimit | None] = lambda: None
 
 
-def _read_counters(path: Path) -> dict[str, int]:
-    """Parse a kernel file with a name and a number on each line. The result is empty if the file is unreadable."""
-    with suppress(OSError):
-        return {
-            name: int(number)
-            for name, number in re.findall(r"^(\w+):?\s+(\d+)", path.read_text(errors="replace"), re.MULTILINE)
-        }
-    return {}
+_system_memory = cache(SystemMemory)
 
 
-def available_memory(cgroup: Path) -> int | None:
-    """Return the bytes that this process can still allocate: the host's available memory, or less under a cgroup limit.
-
-    `cgroup` is the directory of the process's own cgroup.
-    """
-    available_kib = _read_counters(Path("/proc/meminfo")).get("MemAvailable")
-    free_bytes_under_each_limit = [] if available_kib is None else [1_024 * available_kib]
-    for directory in (cgroup, *cgroup.parents):
-        # Without a limit, the file is missing or says "max".
-        with suppress(OSError, ValueError):
-            limit_bytes, used_bytes = (int((directory / name).read_text()) for name in ("memory.max", "memory.current"))
-            # The kernel reclaims the page cache under memory pressure.
-            memory_stat = _read_counters(directory / "memory.stat")
-            free_bytes_under_each_limit.append(
-                limit_bytes - used_bytes + memory_stat.get("inactive_file", 0) + memory_stat.get("active_file", 0)
-            )
-    return min(free_bytes_under_each_limit, default=None)
-
-
-def _current_cgroup() -> Path:
-    with suppress(OSError):
-        for line in Path("/proc/self/cgroup").read_text(errors="replace").splitlines():
-            if line.startswith("0::/"):
-                return CGROUP_ROOT / line.removeprefix("0::/")
-    return CGROUP_ROOT
+def read_memory_limit() -> MemoryLimit | None:
+    """Return the lowest memory limit of this process; None if it is unknown."""
+    return _system_memory().read_limit()
 
 
 def read_host_diagnostics() -> HostDiagnostics:
@@ -72,10 +43,11 @@ def read_host_diagnostics() -> HostDiagnostics:
     except OSError:
         # Listing the directory needs a descriptor, and none is left.
         descriptor_count = descriptor_limit
+    memory_limit = read_memory_limit()
     return {
         "wall_ms": time.time_ns() // 1_000_000,
-        "memory_bytes": 1_024 * _read_counters(Path("/proc/self/status")).get("VmRSS", 0),
-        "memory_left_bytes": available_memory(_current_cgroup()),
+        "memory_bytes": 1_024 * read_counters(Path("/proc/self/status")).get("VmRSS", 0),
+        "memory_left_bytes": memory_limit and memory_limit.free_bytes,
         "descriptors": descriptor_count,
         "descriptors_max": descriptor_limit,
     }
@@ -105,4 +77,4 @@ def peer_address(descriptor: int) -> tuple[str, int]:
 
 
 NO_HOST = Host()
-THIS_HOST = Host(read_host_diagnostics, peer_address)
+THIS_HOST = Host(read_host_diagnostics, peer_address, read_memory_limit)

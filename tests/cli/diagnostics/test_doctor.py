@@ -41,6 +41,7 @@ def healthy_survey(surveyed_node):
             "raft_addr": f"host{number}:7650",
         }
         node.status |= {"node_id": number, "leader_id": 1, "role": "leader" if number == 1 else "follower"}
+        node.status |= {"memory_limit_bytes": 1 << 35}
         node.diagnostics |= {
             "syncs": [(0, 10, 20, 3)],
             "requests": [],
@@ -79,6 +80,21 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
         ("diagnostics", {"sync_waits_ms": 1_400}, "disk", "problem", "still pending after 1.4 s"),
         ("diagnostics", {"requests": [(0, 9, 0, 2, 1_600, 900)]}, "writes", "problem", "takes 800 ms"),
         ("diagnostics", {"memory_left_bytes": 5 << 20}, "memory", "problem", "5.0 MiB of memory available"),
+        (
+            "status",
+            {"memory_limit_bytes": 400 << 20},
+            "memory",
+            "warning",
+            "does not fit in the memory limit of 400 MiB",
+        ),
+        (
+            "status",
+            {"memory_capacity_bytes": 50 << 20, "state_bytes": 45 << 20},
+            "memory",
+            "warning",
+            "45 MiB of the 50",
+        ),
+        ("status", {"low_memory": True}, "nodes", "problem", "not enough memory"),
         ("diagnostics", {"descriptors": 512}, "descriptors", "problem", "rejects new clients at 512"),
         (
             "diagnostics",

@@ -84,7 +84,7 @@ def test_zero_threshold_disables_low_space():
 
 
 def low_space_updates(node):
-    return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.DiskSpaceStatus)]
+    return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.SpaceStatus)]
 
 
 def transfer_targets(node):

@@ -1,0 +1,58 @@
+"""Determines the cluster's memory capacity: the lowest memory capacity (`memory_budget.py`) among its voters.
+
+A low disk affects one node, but every node holds the whole store in memory, so the smallest node limits all of them.
+The reports travel with those of the disk space: followers send their capacity in heartbeat replies, the leader sends
+the lowest one in heartbeats, and each kv-server rejects growth beyond it (`kv_server/admission.py`).
+
+- The report is a size and not a flag, because a burst of writes can fill a node within one heartbeat interval.
+- A report expires after `REPORT_LIFETIME_MS`. It outlasts an election or a quick restart, but a node that is down does
+  not block writes. Neither does a learner.
+- Nodes of 0.3.0 report nothing. As followers, they reject growth because a full leader also sets `low_space`.
+"""
+
+from __future__ import annotations
+
+from danube_raft.raft.core import Core
+from danube_raft.raft.state import UNKNOWN_CLUSTER_MEMORY, ClusterMemory
+from danube_raft.wire.local import MemoryCapacity
+
+REPORT_LIFETIME_MS = 10_000
+
+
+class MemoryCapacities:
+    """The memory capacities that this node and its peers have reported."""
+
+    def __init__(self, node_id: int) -> None:
+        self._node_id = node_id
+        self.own_report = MemoryCapacity(0, 0)
+        """The last report of this node's kv-server."""
+        self._capacity_and_expiry_by_peer: dict[int, tuple[int, int]] = {}
+
+    def record_peer_capacity(self, node_id: int, capacity_bytes: int, now: int) -> None:
+        """Record a peer's capacity. 0 means that the peer has not measured it."""
+        if capacity_bytes > 0 and node_id != self._node_id:
+            self._capacity_and_expiry_by_peer[node_id] = (capacity_bytes, now + REPORT_LIFETIME_MS)
+
+    def tick(self, core: Core, now: int) -> None:
+        """Update the capacities that `core` sends to the other nodes."""
+        core.memory_capacity_bytes = self.own_report.capacity_bytes
+        if core.role == "leader":
+            core.cluster_memory = self._find_lowest_capacity(core, now)
+        elif core.leader_id:
+            # If this node becomes the leader, the capacity applies until its owner reports again.
+            self._capacity_and_expiry_by_peer.clear()
+            self.record_peer_capacity(core.cluster_memory.node_id, core.cluster_memory.capacity_bytes, now)
+
+    def _find_lowest_capacity(self, core: Core, now: int) -> ClusterMemory:
+        voters = core.configuration.voters
+        capacities = [
+            (capacity_bytes, node_id)
+            for node_id, (capacity_bytes, expires_at) in self._capacity_and_expiry_by_peer.items()
+            if now < expires_at and node_id in voters
+        ]
+        if self.own_report.capacity_bytes:
+            capacities.append((self.own_report.capacity_bytes, self._node_id))
+        if not capacities:
+            return UNKNOWN_CLUSTER_MEMORY
+        capacity_bytes, node_id = min(capacities)
+        return ClusterMemory(capacity_bytes, node_id, self.own_report.state_bytes >= capacity_bytes)

@@ -1,0 +1,86 @@
+"""The sizing rule: how large a store fits in a node's memory limit, and how large the node's buffers may be.
+
+    memory limit ≥ 2 x store + 300 MiB
+
+The store counts twice, because a forked job may copy all of its pages, and because a node loads a snapshot from the
+leader beside its current state. The rest is for the processes, their buffers and the requests in flight.
+
+The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
+use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
+a node has the same capacity after a restart. Only when the free memory is nearly gone, because other processes share
+the limit or clients use much of it, does the capacity fall below the rule.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from danube_raft.config import MIB, Config
+from danube_raft.node.system.memory import MemoryLimit
+
+STORE_COPIES = 2
+OVERHEAD_BYTES = 300 * MIB
+SMALL_LIMIT_DIVISOR = 16
+"""A limit below the overhead still allows a store of this fraction, because a small store needs little overhead."""
+MAX_RESERVE_BYTES = 64 * MIB
+RESERVE_DIVISOR = 8
+"""The store does not grow into the last eighth of the limit, or the last `MAX_RESERVE_BYTES` if that is less."""
+BUFFER_DIVISOR = 32
+"""Each of `_BUFFER_SETTINGS` is at most this fraction of the limit."""
+HISTORY_DIVISOR = 2
+"""The history is at most this fraction of the largest store, or else overwriting a few keys would fill the memory."""
+_BUFFER_SETTINGS = ("log_cache_bytes", "unacked_write_max_bytes", "unapplied_max_bytes", "waiting_max_bytes")
+
+
+def apply_limit_setting(config: Config, system_limit: MemoryLimit | None) -> MemoryLimit | None:
+    """Return the node's memory limit: the setting `memory_limit_bytes` if it is specified, or else the system's."""
+    if not config.memory_limit_bytes:
+        return system_limit
+    return MemoryLimit(config.memory_limit_bytes, "memory_limit_bytes", system_limit and system_limit.free_bytes)
+
+
+def largest_store_bytes(limit_bytes: int) -> int:
+    """Return the size of the largest store that fits in a memory limit, rounded down to whole MiB."""
+    store_bytes = max((limit_bytes - OVERHEAD_BYTES) // STORE_COPIES, limit_bytes // SMALL_LIMIT_DIVISOR)
+    return max(store_bytes // MIB, 1) * MIB
+
+
+def required_memory_bytes(store_bytes: int) -> int:
+    """Return a memory limit in which a store of this size fits."""
+    return STORE_COPIES * -(-store_bytes // MIB) * MIB + OVERHEAD_BYTES
+
+
+def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int) -> int:
+    """Return the memory capacity of a node whose store has `store_bytes`. The result is positive."""
+    capacity_bytes = largest_store_bytes(limit.limit_bytes)
+    if limit.free_bytes is None:
+        return capacity_bytes
+    reserve_bytes = min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR)
+    return max(1, min(capacity_bytes, store_bytes + limit.free_bytes - reserve_bytes))
+
+
+def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:
+    """Return the settings with the buffers and the history reduced to fit the memory limit."""
+    if limit is None:
+        return config
+    max_buffer_bytes = max(4 * MIB, limit.limit_bytes // BUFFER_DIVISOR)
+    sizes = {name: min(getattr(config, name), max_buffer_bytes) for name in _BUFFER_SETTINGS}
+    max_history_bytes = largest_store_bytes(limit.limit_bytes) // HISTORY_DIVISOR
+    return replace(config, history_max_bytes=min(config.history_max_bytes, max_history_bytes), **sizes)
+
+
+def describe_oversized_quota(quota_bytes: int, limit_bytes: int, limit_source: str) -> tuple[str, str] | None:
+    """Return a finding and its remedy if the quota does not fit in the memory limit."""
+    store_mib = largest_store_bytes(limit_bytes) // MIB
+    if quota_bytes <= store_mib * MIB:
+        return None
+    return (
+        (
+            f"the quota of {quota_bytes // MIB} MiB does not fit in the memory limit of {limit_bytes // MIB} MiB "
+            f"({limit_source}), so the cluster rejects growth at {store_mib} MiB"
+        ),
+        (
+            f"give the node {required_memory_bytes(quota_bytes) // MIB} MiB of memory, or run "
+            f"`danube-raft quota set {store_mib}MiB`"
+        ),
+    )

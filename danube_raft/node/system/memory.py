@@ -1,0 +1,146 @@
+"""The memory limits of this process, from the operating system: cgroups, resource limits and the host's RAM.
+
+- A cgroup limit applies to all processes in the cgroup and below it, so every ancestor counts. Both cgroup versions are
+  read, because a host may mount both. `memory.high` counts as a limit, because a process above it is throttled until it
+  misses its heartbeats.
+- The page cache counts as free, because the kernel reclaims it before it kills a process. Swap does not count.
+- A resource limit applies to each process separately. It has no free amount here, because the address space of a
+  process includes memory that its allocator has freed and will reuse.
+
+The files are read on every call, because a limit can change while the node runs. `node/memory_budget.py` derives from
+the result how much data the node can hold.
+"""
+
+from __future__ import annotations
+
+import re
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+RESOURCE_LIMITS = {"RLIMIT_DATA": resource.RLIMIT_DATA, "RLIMIT_AS": resource.RLIMIT_AS}
+_CGROUP_V1_UNLIMITED_BYTES = 1 << 60
+"""Without a limit, cgroup v1 reports a number near 2^63 that depends on the page size."""
+_RECLAIMABLE_COUNTERS = ("inactive_file", "active_file", "slab_reclaimable")
+
+
+class MemoryLimit(NamedTuple):
+    """A limit on the memory of a node."""
+
+    limit_bytes: int
+    source: str
+    """What imposes the limit: `cgroup`, `RAM`, a key of `RESOURCE_LIMITS`, or the setting `memory_limit_bytes`."""
+    free_bytes: int | None = None
+    """The memory that is not in use; None if that is unknown."""
+
+
+def read_counters(path: Path) -> dict[str, int]:
+    """Parse a kernel file with a name and a number on each line. The result is empty if the file is unreadable."""
+    return {name: int(number) for name, number in re.findall(r"^(\w+):?\s+(\d+)", _read_text(path), re.MULTILINE)}
+
+
+def _read_text(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text(errors="replace")
+    return ""
+
+
+def _read_number(path: Path) -> int | None:
+    """Read a file with one number. Returns None if the file is missing or says "max"."""
+    text = _read_text(path).strip()
+    return int(text) if text.isdecimal() else None
+
+
+def _unescape_mount_path(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
+
+
+def _find_cgroups(proc_dir: Path) -> Iterator[Path]:
+    """Yield the directories of this process's memory cgroups, each followed by its visible ancestors."""
+    path_by_file_system = {}
+    for controllers, path in re.findall(r"^\d+:([^:]*):(.*)$", _read_text(proc_dir / "self/cgroup"), re.MULTILINE):
+        if not controllers or "memory" in controllers.split(","):
+            path_by_file_system["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    mounts = re.findall(
+        r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", _read_text(proc_dir / "self/mountinfo"), re.MULTILINE
+    )
+    for escaped_root, mount_point, file_system, options in mounts:
+        cgroup, root = path_by_file_system.get(file_system), _unescape_mount_path(escaped_root)
+        has_memory_controller = file_system == "cgroup2" or "memory" in options.split(",")
+        # A container often mounts only its own part of the hierarchy.
+        if cgroup is not None and has_memory_controller and cgroup.is_relative_to(root):
+            relative_path = cgroup.relative_to(root)
+            for directory in (relative_path, *relative_path.parents):
+                yield Path(_unescape_mount_path(mount_point), directory)
+
+
+def _read_cgroup_v2_limit(cgroup: Path) -> MemoryLimit | None:
+    limits = [limit for name in ("memory.max", "memory.high") if (limit := _read_number(cgroup / name)) is not None]
+    if not limits:
+        return None
+    counters = read_counters(cgroup / "memory.stat")
+    reclaimable_bytes = sum(counters.get(name, 0) for name in _RECLAIMABLE_COUNTERS)
+    used_bytes = (_read_number(cgroup / "memory.current") or 0) - reclaimable_bytes
+    return MemoryLimit(min(limits), "cgroup", min(limits) - used_bytes)
+
+
+def _read_cgroup_v1_limit(cgroup: Path) -> MemoryLimit | None:
+    """The limit includes those of ancestors that are not mounted."""
+    counters = read_counters(cgroup / "memory.stat")
+    limit_bytes = counters.get("hierarchical_memory_limit", _CGROUP_V1_UNLIMITED_BYTES)
+    if limit_bytes >= _CGROUP_V1_UNLIMITED_BYTES:
+        return None
+    # `memory.usage_in_bytes` includes kernel caches, and does not say how much of them is reclaimable.
+    used_bytes = counters.get("total_rss", 0) + counters.get("total_shmem", 0)
+    return MemoryLimit(limit_bytes, "cgroup", limit_bytes - used_bytes)
+
+
+def read_resource_limits() -> list[MemoryLimit]:
+    """Return the resource limits that are set. Under these, an allocation fails instead of invoking the OOM killer."""
+    soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RESOURCE_LIMITS.items()}
+    return [MemoryLimit(limit, name) for name, limit in soft_limits.items() if limit != resource.RLIM_INFINITY]
+
+
+class SystemMemory:
+    """Reads the memory limits of this process. `proc_dir` is the mount point of procfs."""
+
+    def __init__(self, proc_dir: Path = Path("/proc")) -> None:
+        self._proc_dir = proc_dir
+        self._cgroups = list(_find_cgroups(proc_dir))
+
+    def read_limit(self) -> MemoryLimit | None:
+        """Return the lowest limit, with the least free memory under any limit. None if no limit can be determined."""
+        limits = read_resource_limits()
+        host_kib = read_counters(self._proc_dir / "meminfo")
+        if "MemTotal" in host_kib:
+            available_kib = host_kib.get("MemAvailable", host_kib["MemTotal"])
+            limits.append(MemoryLimit(1_024 * host_kib["MemTotal"], "RAM", 1_024 * available_kib))
+        for cgroup in self._cgroups:
+            if limit := self._read_cgroup_limit(cgroup):
+                limits.append(limit)
+        if not limits:
+            return None
+        free_bytes = min((limit.free_bytes for limit in limits if limit.free_bytes is not None), default=None)
+        return min(limits, key=lambda limit: limit.limit_bytes)._replace(free_bytes=free_bytes)
+
+    def _read_cgroup_limit(self, cgroup: Path) -> MemoryLimit | None:
+        v1_limit_bytes = _read_number(cgroup / "memory.limit_in_bytes")
+        if v1_limit_bytes is None:
+            return _read_cgroup_v2_limit(cgroup)
+        # The statistics of a cgroup with many descendants are slow to read, so skip the ancestors without a limit.
+        is_relevant = v1_limit_bytes < _CGROUP_V1_UNLIMITED_BYTES or cgroup == self._cgroups[0]
+        return _read_cgroup_v1_limit(cgroup) if is_relevant else None
+
+    def count_oom_kills(self) -> int:
+        """Return the number of processes that the OOM killer has killed in the nearest cgroup, or else on the host."""
+        paths = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
+        counts = (read_counters(path).get("oom_kill") for path in (*paths, self._proc_dir / "vmstat"))
+        return next((count for count in counts if count is not None), 0)
+
+
+def prefer_as_oom_victim() -> None:
+    """Make the OOM killer choose this process first."""
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")

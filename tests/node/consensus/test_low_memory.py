@@ -1,0 +1,173 @@
+"""A store that fills the memory of a voter: the cluster rejects growth, and a delete makes room."""
+
+import os
+import random
+
+import pytest
+from stepped_cluster import ClusterNode, SteppedCluster
+
+from danube_raft.config import MIB, Config
+from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.node.consensus.memory_capacity import REPORT_LIFETIME_MS
+from danube_raft.node.readiness import fault_reasons
+from danube_raft.node.system.memory import MemoryLimit
+from danube_raft.wire import peer
+from danube_raft.wire.client import REPLY_STATUS
+from danube_raft.wire.records import VALUE
+
+CAPACITY_BYTES = 2 * MIB
+SMALL_LIMIT = MemoryLimit(16 * CAPACITY_BYTES, "cgroup")
+LARGE_LIMIT = MemoryLimit(1 << 34, "RAM", 1 << 33)
+VALUE_BYTES = 64 << 10
+MAX_STORE_BYTES = CAPACITY_BYTES + 3 * (VALUE_BYTES + 1_024)
+"""The capacity, and one write per node."""
+
+
+class LimitedNode(ClusterNode):
+    """A node whose host has the memory limit `limit`."""
+
+    limit = LARGE_LIMIT
+
+    def read_memory_limit(self):
+        return self.limit
+
+    def kv_status(self):
+        return self.kv.report(self.now)
+
+
+def start_cluster():
+    """Return a cluster, its leader, a follower with little memory, and the other follower."""
+    cluster = SteppedCluster([LimitedNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    leader = cluster.await_leader()
+    small_node, other_node = (node for node in cluster.running_nodes() if node is not leader)
+    small_node.limit = SMALL_LIMIT
+    cluster.advance(2_000)
+    return cluster, leader, small_node, other_node
+
+
+def put(cluster, node, key):
+    return cluster.call(node, "put", key, bytes(VALUE_BYTES))[0]
+
+
+def fill(cluster, node):
+    statuses = [put(cluster, node, f"/fill/{number}") for number in range(40)]
+    assert statuses == [0] * 32 + [NoSpace.code] * 8
+    cluster.advance(500)
+
+
+def test_smallest_follower_limits_the_writes_of_every_node():
+    cluster, leader, small_node, _ = start_cluster()
+    fill(cluster, leader)
+    for node in cluster.running_nodes():
+        status, _, message, *_ = cluster.call(node, "put", "/small", b"v")
+        assert status == NoSpace.code
+        assert message.startswith(
+            f"not enough memory: node {small_node.node_id} cannot hold a store of more than 2 MiB"
+        )
+        assert fault_reasons(node.kv_status()) == [message]
+        assert cluster.call(node, "get", "/fill/0")[0] == 0
+
+
+def test_delete_makes_room_without_a_manual_compaction():
+    cluster, leader, _, other_node = start_cluster()
+    fill(cluster, leader)
+    cluster.advance(5_000)
+    assert leader.machine.history.compaction_revision == 0, "a compaction would free nothing"
+    assert cluster.call(other_node, "delete_prefix", "/fill/1")[0] == 0
+    cluster.advance(3_000)
+    assert [put(cluster, node, "/new") for node in cluster.running_nodes()] == [0, 0, 0]
+    assert not any(node.kv_status()["low_memory"] for node in cluster.running_nodes())
+
+
+def test_history_is_retained_if_compaction_would_not_make_room():
+    cluster, leader, small_node, _ = start_cluster()
+    assert put(cluster, leader, "/fill/0") == 0
+    assert {put(cluster, leader, f"/fill/{number}") for number in range(30)} == {0}
+    small_node.limit = SMALL_LIMIT._replace(limit_bytes=16 * MIB)
+    cluster.advance(5_000)
+    assert leader.kv_status()["low_memory"]
+    assert leader.machine.history.compaction_revision == 0
+
+
+def test_raised_limit_lets_writes_resume():
+    cluster, leader, small_node, _ = start_cluster()
+    fill(cluster, leader)
+    small_node.limit = LARGE_LIMIT
+    cluster.advance(2_000)
+    assert [put(cluster, node, "/new") for node in cluster.running_nodes()] == [0, 0, 0]
+
+
+def test_exhausted_host_stops_growth_until_memory_is_free_again():
+    cluster, leader, _, other_node = start_cluster()
+    assert put(cluster, leader, "/old") == 0
+    other_node.limit = LARGE_LIMIT._replace(free_bytes=10 * MIB)
+    cluster.advance(2_000)
+    assert put(cluster, leader, "/new") == NoSpace.code
+    other_node.limit = LARGE_LIMIT
+    cluster.advance(2_000)
+    assert put(cluster, leader, "/new") == 0
+
+
+def test_stopped_node_blocks_writes_only_until_its_report_expires():
+    cluster, leader, small_node, _ = start_cluster()
+    fill(cluster, leader)
+    cluster.down.add(small_node.node_id)
+    cluster.advance(REPORT_LIFETIME_MS // 2)
+    assert put(cluster, leader, "/new") == NoSpace.code
+    cluster.advance(REPORT_LIFETIME_MS)
+    assert put(cluster, leader, "/new") == 0
+
+
+def test_new_leader_keeps_the_capacity_of_a_silent_node():
+    cluster, leader, small_node, other_node = start_cluster()
+    small_node.limit, leader.limit = LARGE_LIMIT, SMALL_LIMIT
+    cluster.advance(2_000)
+    fill(cluster, other_node)
+    cluster.down.add(leader.node_id)
+    new_leader = cluster.await_leader(other_than=leader.node_id)
+    cluster.advance(500)
+    assert put(cluster, new_leader, "/new") == NoSpace.code
+
+
+def test_full_leader_sets_low_space_for_nodes_of_0_3_0():
+    cluster, leader, _, _ = start_cluster()
+    fill(cluster, leader)
+    leader.advance(200)
+    heartbeats = [item.message for item in leader.to_peers if isinstance(item.message, peer.Heartbeat)]
+    assert {heartbeat.low_space for heartbeat in heartbeats} == {True}
+
+
+def test_oversized_quota_is_logged_once(caplog):
+    cluster, *_ = start_cluster()
+    cluster.advance(5_000)
+    assert caplog.text.count("the quota of 2048 MiB does not fit in the memory limit of 32 MiB (cgroup)") == 1
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("MEMORY_SEEDS", "4"))))
+def test_random_bursts_stay_within_capacity_and_match_model(seed):
+    """Bursts reach all nodes in the same instant, so no heartbeat can intervene."""
+    randomness, model, statuses = random.Random(seed), {}, set()
+    cluster, *_ = start_cluster()
+    nodes = cluster.running_nodes()
+    for burst in range(25):
+        requests = []
+        for number in range(randomness.choice((1, 10, 100))):
+            node, key = randomness.choice(nodes), f"/{randomness.randrange(4)}/{burst}-{number}"
+            value = randomness.randbytes(randomness.randrange(VALUE_BYTES))
+            requests.append((node, node.send("put", key, value), key, value))
+        cluster.settle()
+        cluster.advance(randomness.choice((10, 10, 1_500)))
+        for node, request_id, key, value in requests:
+            (reply,) = node.pop_replies(request_id)
+            statuses.add(reply[REPLY_STATUS])
+            if reply[REPLY_STATUS] == 0:
+                model[key] = value
+        assert sum(map(len, model.values())) <= MAX_STORE_BYTES
+        if randomness.random() < 0.1:
+            prefix = f"/{randomness.randrange(4)}/"
+            assert cluster.call(randomness.choice(nodes), "delete_prefix", prefix)[0] == 0
+            model = {key: value for key, value in model.items() if not key.startswith(prefix)}
+    cluster.advance(100)
+    assert statuses == {0, NoSpace.code, Overloaded.code}
+    for node in nodes:
+        assert {key: record[VALUE] for key, record in node.machine.history.records.items()} == model

@@ -1,0 +1,99 @@
+"""Memory limits, read from copies of the kernel's files."""
+
+import resource
+
+import pytest
+
+from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_counters
+
+V1_UNLIMITED = 9223372036854771712
+
+
+@pytest.fixture(autouse=True)
+def resource_limits(monkeypatch):
+    limits = {}
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits.get(kind, resource.RLIM_INFINITY),) * 2)
+    return limits
+
+
+def write_files(directory, files):
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, content in files.items():
+        (directory / name).write_text(f"{content}\n")
+
+
+def make_system(tmp_path, cgroups="", mounts=()):
+    """A host with 1,024,000 bytes of RAM, half of it available. `mounts` are (root, directory, type, options)."""
+    mountinfo = ["22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"] + [
+        f"30 22 0:26 {root} {tmp_path}/{directory} rw shared:4 - {file_system} cgroup {options}"
+        for root, directory, file_system, options in mounts
+    ]
+    write_files(tmp_path / "proc", {"meminfo": "MemTotal: 1000 kB\nMemAvailable: 500 kB", "vmstat": "oom_kill 7"})
+    write_files(tmp_path / "proc/self", {"cgroup": cgroups, "mountinfo": "\n".join(mountinfo)})
+    return SystemMemory(tmp_path / "proc")
+
+
+def write_v2_cgroup(path, limit, used, stat="", high="max"):
+    write_files(path, {"memory.max": limit, "memory.high": high, "memory.current": used, "memory.stat": stat})
+
+
+def write_v1_cgroup(path, limit, inherited_limit, used):
+    stat = f"cache 9999\nhierarchical_memory_limit {inherited_limit}\ntotal_rss {used - 10}\ntotal_shmem 10"
+    write_files(path, {"memory.limit_in_bytes": limit, "memory.stat": stat})
+
+
+def test_host_without_other_limits_is_limited_by_ram(tmp_path):
+    system = make_system(tmp_path)
+    assert system.read_limit() == MemoryLimit(1_024_000, "RAM", 512_000)
+    assert system.count_oom_kills() == 7
+
+
+def test_limit_is_unknown_without_procfs(tmp_path):
+    assert SystemMemory(tmp_path).read_limit() is None
+    assert SystemMemory(tmp_path).count_oom_kills() == 0
+
+
+def test_real_host_has_a_limit_and_free_memory():
+    limit = SystemMemory().read_limit()
+    assert 1 << 20 < limit.free_bytes < limit.limit_bytes
+
+
+def test_v2_limit_is_lowest_of_ancestors_and_page_cache_is_free(tmp_path):
+    system = make_system(tmp_path, "0::/outer/inner", [("/", "v2", "cgroup2", "rw")])
+    write_v2_cgroup(tmp_path / "v2/outer", 10_000, 9_000, "anon 8700\ninactive_file 200\nactive_file 100")
+    write_v2_cgroup(tmp_path / "v2/outer/inner", "max", 5_000)
+    assert system.read_limit() == MemoryLimit(10_000, "cgroup", 1_300)
+    write_v2_cgroup(tmp_path / "v2/outer/inner", 6_000, 5_500)
+    assert system.read_limit() == MemoryLimit(6_000, "cgroup", 500)
+    write_v2_cgroup(tmp_path / "v2/outer/inner", 6_000, 1_000, high=4_000)
+    assert system.read_limit() == MemoryLimit(4_000, "cgroup", 1_300)
+
+
+def test_v1_limit_is_read_on_a_host_that_mounts_both_versions(tmp_path):
+    mounts = [("/", "v2", "cgroup2", "rw"), ("/", "cpu", "cgroup", "rw,cpu"), ("/", r"v\0401", "cgroup", "rw,memory")]
+    system = make_system(tmp_path, "4:memory:/outer/inner\n1:cpu:/\n0::/", mounts)
+    write_v1_cgroup(tmp_path / "v 1/outer/inner", V1_UNLIMITED, V1_UNLIMITED, 2_000)
+    assert system.read_limit().source == "RAM"
+    write_v1_cgroup(tmp_path / "v 1/outer", 10_000, 10_000, 9_000)
+    write_v1_cgroup(tmp_path / "v 1/outer/inner", V1_UNLIMITED, 10_000, 2_000)
+    assert system.read_limit() == MemoryLimit(10_000, "cgroup", 1_000)
+
+
+def test_v1_container_inherits_limit_of_an_unmounted_ancestor(tmp_path):
+    system = make_system(tmp_path, "4:memory:/docker/abc", [("/docker/abc", "v1", "cgroup", "rw,memory")])
+    write_v1_cgroup(tmp_path / "v1", V1_UNLIMITED, 8_000, 3_000)
+    write_files(tmp_path / "v1", {"memory.oom_control": "oom_kill_disable 0\noom_kill 2"})
+    assert system.read_limit() == MemoryLimit(8_000, "cgroup", 5_000)
+    assert system.count_oom_kills() == 2
+
+
+@pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
+def test_resource_limit_applies_if_it_is_the_lowest(tmp_path, resource_limits, name):
+    resource_limits[getattr(resource, name)] = 9_000
+    assert make_system(tmp_path).read_limit() == MemoryLimit(9_000, name, 512_000)
+
+
+def test_kernel_file_with_invalid_utf8_is_parsed(tmp_path):
+    """The kernel truncates a process name, even in the middle of a character."""
+    (tmp_path / "status").write_bytes(b"Name:\tgr\xc3\nVmRSS:\t  12 kB\n")
+    assert read_counters(tmp_path / "status") == {"VmRSS": 12}

@@ -1,0 +1,71 @@
+"""A real node under a resource limit on its memory."""
+
+import pytest
+from real_node import RealNode, until
+
+from danube_raft.config import MIB
+from danube_raft.errors import NoConnection, NoLeader, NoSpace, Timeout
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
+
+VALUE = "v" * 1_000_000
+
+
+class LimitedNode(RealNode):
+    """A node whose processes may each allocate `limit_mib`."""
+
+    limit_mib = 400
+
+    def command(self, *arguments):
+        limit = ["prlimit", f"--data={self.limit_mib * MIB}"] if arguments[:2] == ("node", "start") else []
+        return [*limit, *super().command(*arguments)]
+
+
+def can_put(store, key):
+    try:
+        store.put(key, VALUE)
+    except NoSpace:
+        return False
+    return True
+
+
+def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
+    with LimitedNode(tmp_path / "data") as node, node.store() as store:
+        assert [can_put(store, f"/fill/{number}") for number in range(55)] == [True] * 53 + [False] * 2
+        node.stop()
+        node.start()
+        with pytest.raises(NoSpace, match="not enough memory"):
+            store.put("/small", 1)
+        report = node.run("doctor", "--endpoints", node.endpoint).stdout
+        assert "does not fit in the memory limit of 400 MiB (RLIMIT_DATA)" in report
+        assert "not enough memory" in report
+        assert store.delete_prefix("/fill/") == 53
+        until(lambda: can_put(store, "/new"), "room after the delete")
+        assert not node.count_in_log("terminated")
+
+
+def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
+    node = LimitedNode(tmp_path / "data")
+    node.limit_mib = 1_024
+    with node, node.store() as store:
+        for number in range(110):
+            store.put(f"/fill/{number}", VALUE)
+        node.stop()
+        node.limit_mib = 170
+        node.spawn()
+
+        def is_named_to_clients():
+            with pytest.raises((NoLeader, NoConnection, Timeout)) as rejection, node.store(timeout_ms=1_000) as client:
+                client.delete_prefix("/fill/")
+            return "out of memory" in rejection.value.message
+
+        until(is_named_to_clients, "the cause in a client's error", wait_s=120)
+        until(
+            lambda: f"-> {OUT_OF_MEMORY_REMEDY}" in node.run("doctor", "--endpoints", node.endpoint).stdout,
+            "the remedy in doctor",
+            wait_s=120,
+        )
+        assert node.count_in_log("out of memory")
+        assert node.stop()[0] == 0
+        node.limit_mib = 1_024
+        node.start()
+        assert store.delete_prefix("/fill/") == 110
