@@ -1,9 +1,10 @@
 """The sizing rule: how large a store fits in a node's memory limit, and how large the node's buffers may be.
 
-    memory limit ≥ 2 x store + 300 MiB
+    memory limit ≥ 2.5 x store + 300 MiB
 
 The store counts twice, because a forked job may copy all of its pages, and because a node loads a snapshot from the
-leader beside its current state. The rest is for the processes, their buffers and the requests in flight.
+leader beside its current state. Each copy takes up to a quarter more memory than the size that the quota counts. The
+rest is for the processes, their buffers and the requests in flight.
 
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
 use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
@@ -14,11 +15,12 @@ the limit or clients use much of it, does the capacity fall below the rule.
 from __future__ import annotations
 
 from dataclasses import replace
+from math import ceil
 
 from danube_raft.config import MIB, Config
 from danube_raft.node.system.memory import MemoryLimit
 
-STORE_COPIES = 2
+MEMORY_PER_STORE_BYTE = 2.5
 OVERHEAD_BYTES = 300 * MIB
 SMALL_LIMIT_DIVISOR = 16
 """A limit below the overhead still allows a store of this fraction, because a small store needs little overhead."""
@@ -41,13 +43,13 @@ def apply_limit_setting(config: Config, system_limit: MemoryLimit | None) -> Mem
 
 def largest_store_bytes(limit_bytes: int) -> int:
     """Return the size of the largest store that fits in a memory limit, rounded down to whole MiB."""
-    store_bytes = max((limit_bytes - OVERHEAD_BYTES) // STORE_COPIES, limit_bytes // SMALL_LIMIT_DIVISOR)
+    store_bytes = max(int((limit_bytes - OVERHEAD_BYTES) / MEMORY_PER_STORE_BYTE), limit_bytes // SMALL_LIMIT_DIVISOR)
     return max(store_bytes // MIB, 1) * MIB
 
 
 def required_memory_bytes(store_bytes: int) -> int:
     """Return a memory limit in which a store of this size fits."""
-    return STORE_COPIES * -(-store_bytes // MIB) * MIB + OVERHEAD_BYTES
+    return ceil(MEMORY_PER_STORE_BYTE * ceil(store_bytes / MIB)) * MIB + OVERHEAD_BYTES
 
 
 def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int) -> int:

@@ -7,7 +7,7 @@ from danube_raft.node import memory_budget as budget
 from danube_raft.node.system.memory import MemoryLimit
 
 
-@pytest.mark.parametrize(("limit_mib", "store_mib"), [(8, 1), (256, 16), (400, 50), (2_048, 874), (4_396, 2_048)])
+@pytest.mark.parametrize(("limit_mib", "store_mib"), [(8, 1), (256, 16), (400, 40), (2_048, 699), (5_420, 2_048)])
 def test_largest_store_follows_the_sizing_rule(limit_mib, store_mib):
     assert budget.largest_store_bytes(limit_mib * MIB) == store_mib * MIB
 
@@ -20,10 +20,10 @@ def test_advised_memory_fits_the_quota(quota_bytes):
 def test_oversized_quota_names_the_limit_and_both_remedies():
     text, advice = budget.describe_oversized_quota(2_048 * MIB, 400 * MIB, "cgroup")
     assert "limit of 400 MiB (cgroup)" in text
-    assert advice == "give the node 4396 MiB of memory, or run `danube-raft quota set 50MiB`"
+    assert advice == "give the node 5420 MiB of memory, or run `danube-raft quota set 40MiB`"
 
 
-@pytest.mark.parametrize(("free_mib", "capacity_mib"), [(None, 874), (1_000, 874), (74, 110), (54, 90)])
+@pytest.mark.parametrize(("free_mib", "capacity_mib"), [(None, 699), (1_000, 699), (74, 110), (54, 90)])
 def test_capacity_falls_only_when_free_memory_is_nearly_gone(free_mib, capacity_mib):
     limit = MemoryLimit(2_048 * MIB, "cgroup", free_mib and free_mib * MIB)
     assert budget.memory_capacity_bytes(limit, 100 * MIB) == capacity_mib * MIB
@@ -32,4 +32,4 @@ def test_capacity_falls_only_when_free_memory_is_nearly_gone(free_mib, capacity_
 def test_small_limit_reduces_buffers_and_history():
     assert budget.fit_settings_to_memory(Config(), MemoryLimit(2_048 * MIB, "cgroup")) == Config()
     config = budget.fit_settings_to_memory(Config(log_cache_bytes=MIB), MemoryLimit(416 * MIB, "cgroup"))
-    assert (config.log_cache_bytes, config.waiting_max_bytes, config.history_max_bytes) == (MIB, 13 * MIB, 29 * MIB)
+    assert (config.log_cache_bytes, config.waiting_max_bytes, config.history_max_bytes) == (MIB, 13 * MIB, 23 * MIB)

@@ -30,7 +30,7 @@ def can_put(store, key):
 
 def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
     with LimitedNode(tmp_path / "data") as node, node.store() as store:
-        assert [can_put(store, f"/fill/{number}") for number in range(55)] == [True] * 53 + [False] * 2
+        assert [can_put(store, f"/fill/{number}") for number in range(44)] == [True] * 42 + [False] * 2
         node.stop()
         node.start()
         with pytest.raises(NoSpace, match="not enough memory"):
@@ -38,7 +38,7 @@ def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
         report = node.run("doctor", "--endpoints", node.endpoint).stdout
         assert "does not fit in the memory limit of 400 MiB (RLIMIT_DATA)" in report
         assert "not enough memory" in report
-        assert store.delete_prefix("/fill/") == 53
+        assert store.delete_prefix("/fill/") == 42
         until(lambda: can_put(store, "/new"), "room after the delete")
         assert not node.count_in_log("terminated")
 
