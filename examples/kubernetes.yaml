@@ -69,7 +69,7 @@ spec:
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
           # Sized for one million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
-          # Memory is twice the size of the data plus 300 MiB, rounded up.
+          # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
@@ -78,6 +78,7 @@ spec:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
+            - {name: DANUBE_RAFT_QUOTA_BYTES, value: "713031680"} # 680 MiB
             # [::] accepts IPv4 and IPv6, and also works on a host without IPv6.
             - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
             - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "$(POD).danube-raft:7650"}

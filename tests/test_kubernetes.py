@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from danube_raft.node.memory_budget import largest_store_bytes
+
 ROOT = Path(__file__).parents[1]
 EXAMPLE = ROOT / "examples" / "kubernetes.yaml"
 
@@ -79,6 +81,13 @@ def test_pod_reserves_documented_memory_without_cpu_limit(pod):
     assert float(requests["memory"].removesuffix("Gi")) >= float(documented[1])
     assert limits == {"memory": requests["memory"]}
     assert "cpu" in requests
+
+
+def test_quota_fits_the_memory_limit_of_the_pod(pod):
+    (container,) = pod["containers"]
+    limit_bytes = int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
+    (quota,) = (variable["value"] for variable in container["env"] if variable["name"] == "DANUBE_RAFT_QUOTA_BYTES")
+    assert 0 < int(quota) <= largest_store_bytes(limit_bytes)
 
 
 def test_header_creates_secrets_that_backups_need(pod):

@@ -121,7 +121,12 @@ class KvServer(Handler):
         self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
         self._applied_index_reporter = AppliedIndexReporter(config)
+        self._create_services(boot, files, start_job, host)
+        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
+        self._build_dispatch_tables()
 
+    def _create_services(self, boot: Boot, files: SnapshotFiles, start_job: StartJob, host: Host) -> None:
+        replica = self.replica
         read_queue = self._read_queue = ReadQueue(replica)
         self.snapshots = SnapshotService(replica, read_queue, files, start_job, self._replace_state)
         self.watches = WatchService(replica, read_queue)
@@ -129,7 +134,6 @@ class KvServer(Handler):
         self.writes = WriteService(replica, self.access, read_queue)
         self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up)
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
-        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
         query_handlers = {**UserQueries(replica, self.access).handlers, "quota": quota_service.read_quota}
@@ -165,7 +169,6 @@ class KvServer(Handler):
             # Must follow the services that can deny access in their `tick`.
             self.access,
         )
-        self._build_dispatch_tables()
 
     def _build_dispatch_tables(self) -> None:
         """Build the tables that route operations, messages and timers to the services."""

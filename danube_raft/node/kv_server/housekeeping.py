@@ -24,17 +24,17 @@ from collections.abc import Callable
 
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
-from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
+from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import ProposalPacer, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from danube_raft.wire.status import KvStatus
 from danube_raft.wire.local import SpaceStatus
 from danube_raft.wire.records import MOD_REVISION
+from danube_raft.wire.status import KvStatus
 
 HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
@@ -45,7 +45,9 @@ FULL_MEMORY_CHECK_INTERVAL_MS = 1_000
 class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
-    def __init__(self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor) -> None:
+    def __init__(
+        self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor
+    ) -> None:
         self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
         self._memory = memory
         self._next_full_memory_check_at = 0

@@ -39,7 +39,8 @@ from danube_raft.node.supervisor.child import (
     is_root_cause,
 )
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
-from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector, reject_requests
+from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
+from danube_raft.node.supervisor.outage_responder import reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView

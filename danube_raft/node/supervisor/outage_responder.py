@@ -1,0 +1,91 @@
+"""Explains to clients why the core processes are down.
+
+A store that does not fit ends every start before the client port opens. Between the starts, the supervisor therefore
+listens on that port itself, and rejects every request with the cause. Like a node that has not caught up, it accepts
+any key that can complete the handshake, because the users are part of the store.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from itertools import islice, takewhile
+from typing import Any
+
+from danube_raft.config import Config
+from danube_raft.errors import NoLeader
+from danube_raft.node.boot import Identity
+from danube_raft.node.handler import AUTHENTICATOR, CLIENTS, SUPERVISOR, FromClient, Handler, OpenPort
+from danube_raft.node.transport.authenticator import Authenticator, ConnectionLimit
+from danube_raft.node.transport.client_port import ClientPort
+from danube_raft.node.transport.local_edge import close_context, open_context
+from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
+from danube_raft.wire import codec
+from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
+from danube_raft.wire.credentials import NodeKeys
+
+TICK_INTERVAL_MS = 1_000
+
+
+class _OutageResponder(Handler):
+    """Rejects all client requests until `deadline`."""
+
+    name = SUPERVISOR
+
+    def __init__(
+        self, config: Config, identity: Identity, reason: str, deadline: int, on_tick: Callable[[int], None]
+    ) -> None:
+        super().__init__()
+        self._max_requests = config.body_max_requests
+        term = revision = 0
+        self._reply_fields = (NoLeader.code, identity.cluster_id, identity.node_id, term, revision, reason, None)
+        self._deadline = deadline
+        self._on_tick = on_tick
+        self._next_tick_at = 0
+
+    def start(self, now: int) -> None:  # noqa: ARG002
+        self.outbox.append((CLIENTS, OpenPort()))
+
+    def receive(self, edge: str, message: Any, now: int) -> None:  # noqa: ARG002
+        if not isinstance(message, FromClient):
+            return
+        with suppress(codec.Malformed):
+            requests = takewhile(is_request, islice(codec.unpack_stream(message.body), self._max_requests))
+            replies = [codec.pack((VERSION, request[REQUEST_ID], *self._reply_fields)) for request in requests]
+            if replies:
+                self.outbox.append((CLIENTS, (message.envelope, b"".join(replies))))
+
+    def tick(self, now: int) -> None:
+        self._on_tick(now)
+        self._next_tick_at = min(now + TICK_INTERVAL_MS, self._deadline)
+        self.done = now >= self._deadline
+
+    def next_timer(self) -> int:
+        return self._next_tick_at
+
+
+def reject_requests(
+    config: Config,
+    identity: Identity,
+    keys: NodeKeys | None,
+    reason: str,
+    duration_ms: int,
+    stop_descriptors: tuple[int, ...],
+    on_tick: Callable[[int], None],
+) -> None:
+    """Listen on the client port, and reject every request with NoLeader and `reason`. Raises PortInUse.
+
+    Returns after `duration_ms`, or when a stop descriptor is readable. Calls `on_tick` at least once a second.
+    """
+    counters: Counter[str] = Counter()
+    with ExitStack() as stack:
+        context = open_context(io_threads=1)
+        stack.callback(close_context, context)
+        authenticator = Authenticator(context, counters, lambda _: True, limit=ConnectionLimit(config.connections_max))
+        endpoints: dict[str, Endpoint] = {
+            AUTHENTICATOR: stack.enter_context(closing(authenticator)),
+            CLIENTS: stack.enter_context(closing(ClientPort(context, config, counters, keys))),
+        }
+        responder = _OutageResponder(config, identity, reason, monotonic_ms() + duration_ms, on_tick)
+        Loop(responder, endpoints, config, stop_descriptors).run()
