@@ -7,7 +7,7 @@ import threading
 
 import pytest
 from blocking_store import is_closed, set_timeout
-from fake_node import DISCONNECT, DROP, HOLD, MEMBER, reject_with
+from fake_node import DISCONNECT, DROP, HOLD, MEMBER, OK, reject_with
 
 from danube_raft import MetadataStore, MetaOptions, Revision, errors
 from danube_raft.client.core import call
@@ -75,15 +75,30 @@ def test_listing_pages_use_revision_of_first_page(node, store):
     assert [record.key for record in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
 
 
-def test_later_pages_of_stale_listing_use_session_consistency(node, store):
+def test_stale_listing_waits_for_a_node_that_lags_its_first_page(node, store):
     """After a failover, a lagging node must catch up instead of raising FutureRevision."""
     for number in range(5):
         store.put(f"/t/{number}", number)
+    node.script += [OK, reject_with(errors.FutureRevision("lags", 5))]
     assert len(store.get_prefix("/t/", consistency="stale")) == 5
-    first, second = node.requests_for("range")
-    assert first[wire.CONSISTENCY] == "stale"
+    first, rejected, second = node.requests_for("range")
+    assert first[wire.CONSISTENCY] == rejected[wire.CONSISTENCY] == "stale"
     assert second[wire.CONSISTENCY] in (None, "session")
     assert second[wire.MIN_REVISION] == (node.cluster_id, 6)
+
+
+def test_only_linearizable_snapshot_is_preceded_by_a_read(node, store):
+    node._snapshot_take = lambda index: (index or 7, None)
+    store.snapshot_take(consistency="linearizable")
+    store.snapshot_take(7, consistency="linearizable")
+    store.snapshot_take(consistency="stale")
+    requests = [(request[wire.OP], request[wire.CONSISTENCY]) for request in node.requests]
+    assert [request for request in requests if request[0] in ("range", "snapshot_take")] == [
+        ("range", "linearizable"),
+        ("snapshot_take", "linearizable"),
+        ("snapshot_take", "stale"),
+        ("snapshot_take", "stale"),
+    ]
 
 
 def test_compare_and_swap_accepts_value_revision_or_absence(store):
