@@ -136,7 +136,7 @@ async function deleteFolder(folder, warning = null) {
         disclosure(span("warning", `${plural(group.count, "key")}: ${group.reason}.`), keyList(group)),
       ),
       plan.is_out_of_space &&
-        paragraph("warning", "The cluster is rejecting writes that need space. Undo fails until it accepts them."),
+        paragraph("warning", "The cluster is rejecting writes that need space, so Undo may fail."),
       plan.exceeds_history
         ? paragraph(
             "problem",

@@ -68,7 +68,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
         "keys": [key_json(change.key) for change in plan.changes[:MAX_LISTED_KEYS]],
         "caveats": key_groups_json(caveats),
         "exceeds_history": UndoObstacle.HISTORY in find_undo_obstacles(plan, scope.history_limits()),
-        "is_out_of_space": any(map(scope.status.get, ("full", "low_space", "read_only", "alarms"))),
+        "is_out_of_space": any(map(scope.status.get, ("full", "low_space", "low_memory", "read_only", "alarms"))),
     }
 
 
