@@ -86,6 +86,9 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
         ) from None
     if not outcome:
         return {"has_new_keys": True}
+    if not outcome[delete_step]:
+        # The current revision is another client's write, which an undo must not revert.
+        return {"deleted": 0}
     return {
         "deleted": outcome[delete_step],
         "revision": outcome.revision,

@@ -138,6 +138,8 @@ def test_folder_delete_and_undo_match_model(api, store, seed):
     assert deleted.keys() <= confirmed_keys.keys()
     assert result["deleted"] == len(deleted)
     model.check()
+    if not deleted:
+        return
 
     touched_keys = model.write_randomly(model.rng.choice([0, 10, 25]))
     if model.rng.random() < 0.5:
@@ -233,7 +235,7 @@ def test_read_only_cluster_deletes_but_rejects_undo_and_import(api, store):
 
 
 def test_locks_are_not_restored_and_counters_are_not_deleted(api, store):
-    store.allocate_monotonic_id("ids")
+    last_id = store.allocate_monotonic_id("ids")
     store.try_lock("/jobs", store.lease_grant(HOUR_MS))
     store.put("/plain", b"1")
     preview = api.preview_delete({"prefix": "/"})
@@ -245,12 +247,13 @@ def test_locks_are_not_restored_and_counters_are_not_deleted(api, store):
     assert (preview["count"], result["deleted"]) == (4, 2)
     undo = api.undo_delete(confirm(result, prefix="/"))
     assert (undo["created"], ["lock" in group["reason"] for group in undo["skipped"]]) == (1, [True])
-    assert store.allocate_monotonic_id("ids") == 2
+    assert store.allocate_monotonic_id("ids") == last_id + 1
 
 
 def test_delete_names_its_limits_and_an_uncertain_outcome(api, store, monkeypatch):
     store.put_many({f"/f/{number}": b"1" for number in range(3)})
     assert api.delete_folder({"prefix": "/f/"}) == {"has_new_keys": True}
+    assert delete(api, "/empty/") == {"deleted": 0}
     with pytest.raises(InvalidArgument, match="all keys"):
         api.delete_folder({"revision": str(store.revision())})
     assert not api.preview_delete({"prefix": "/f/"})["exceeds_history"]
@@ -318,8 +321,8 @@ def test_invalid_or_oversized_file_is_rejected_with_its_cause(api, store, monkey
 
 
 def test_import_names_counters_and_invalid_keys_that_it_skips(api, store):
-    store.allocate_monotonic_id("taken")
-    values = {b"/counters/new": b"7", b"/counters/taken": b"text", b"/" * 5_000: b"1"}
+    store.allocate_monotonic_id("ids")
+    values = {b"/counters/new": b"7", b"/counters/ids": b"text", b"/" * 5_000: b"1"}
     file = upload(dump_of({**values, b"/danube-raft/users/app": b"{}"}))
     result = api.import_file(confirm(api.preview_import(file), **file))
     assert (result["created"], result["overwritten"], result["users"]) == (0, 0, 1)
