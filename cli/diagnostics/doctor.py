@@ -21,11 +21,13 @@ def doctor(settings: Settings) -> None:
 
     Exits with code 1 if a check finds a problem, and with code 4 if no node responds.
     """
+    from danube_raft.client.core.keyring import Keyring
+
     from .checks import PROBLEM, run_checks
     from .survey import Surveyor
 
     with settings.store() as store:
-        survey = Surveyor(store, settings.endpoints).collect()
+        survey = Surveyor(store, settings.endpoints, keyring=Keyring(key_file=settings.key_file)).collect()
     results = run_checks(survey)
     lines = (
         escape_controls(

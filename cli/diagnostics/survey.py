@@ -16,9 +16,11 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
+from danube_raft.net import resolve
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
@@ -45,7 +47,7 @@ class SurveyedNode:
     client_port_probe: str = ""
     """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
     is_at_connection_limit: bool = False
-    """For an unresponsive node without a cluster key: whether it rejects new clients. With a key, admins connect."""
+    """For an unresponsive node: whether it rejects new clients. With a cluster key, it still accepts admins."""
     raft_port_probe: str = ""
     """For a member whose client port refuses connections: the result of probing its Raft port."""
     advertised_port_probe: str = ""
@@ -145,7 +147,11 @@ def _mark_nodes_of_other_clusters(nodes: list[SurveyedNode]) -> None:
 class Surveyor:
     """Takes repeated surveys. It remembers the members, so it keeps working if the initial endpoints go down."""
 
-    def __init__(self, store: MetadataStore, endpoints: str, *, diagnostics: bool = True) -> None:
+    def __init__(
+        self, store: MetadataStore, endpoints: str, *, diagnostics: bool = True, keyring: Keyring | None = None
+    ) -> None:
+        """`keyring` has the access keys of `store`. Without it, an encrypted port at its limit appears hung."""
+        self._keyring = keyring
         self._store = store
         self._endpoints = Endpoints.parse(endpoints).addresses
         self._wants_diagnostics = diagnostics
@@ -230,6 +236,11 @@ class Surveyor:
             zip(new_endpoints, map_concurrently(self._query_node, new_endpoints), strict=True)
         )
 
+    def _is_at_connection_limit(self, endpoint: str) -> bool:
+        key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
+        address = resolve(endpoint)
+        return bool(address) and probe_client_port(address, key and key.server) is PortState.CONNECTION_LIMIT
+
     def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
         try:
@@ -237,9 +248,7 @@ class Surveyor:
         except DanubeRaftError as error:
             node.error = error.message
             node.client_port_probe = _probe_port(endpoint) if isinstance(error, NoConnection | Timeout) else ""
-            node.is_at_connection_limit = (
-                node.client_port_probe == PORT_OPEN and probe_client_port(endpoint, None) is PortState.CONNECTION_LIMIT
-            )
+            node.is_at_connection_limit = node.client_port_probe == PORT_OPEN and self._is_at_connection_limit(endpoint)
             return node
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:

@@ -19,6 +19,7 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid, DanubeRaftError
+from danube_raft.node.system.output import child_stderr_fd
 
 STALL_TIMEOUT_S = 600.0
 """A worker that reports no progress for this long is killed."""
@@ -45,6 +46,7 @@ class BackupWorker:
                 [sys.executable, "-P", "-m", "danube_raft.node.supervisor.backup_tasks"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
+                stderr=child_stderr_fd(),
                 bufsize=0,
                 process_group=0,
             )

@@ -45,6 +45,7 @@ from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOut
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import SystemMemory, read_resource_limits
+from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import drain, monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir
@@ -243,7 +244,7 @@ class Supervisor:
             [sys.executable, "-P", "-m", "danube_raft.node.process", name, self._config.data_dir],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            stderr=None if log_relay is None else log_relay.fd,
+            stderr=child_stderr_fd(),
             cwd=self._config.data_dir,
             pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
             process_group=0,

@@ -162,7 +162,7 @@ class NodeView:
 
     def dropped_log_lines(self) -> DroppedLogLines:
         """The log lines that all processes of the node have dropped."""
-        return {} if self.log_relay is None else self.log_relay.read_drops()
+        return {"log_lines_dropped": 0} if self.log_relay is None else self.log_relay.read_drops()
 
     def _etcd_connections(self) -> EtcdConnections:
         status: EtcdConnections = {}

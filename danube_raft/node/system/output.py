@@ -167,3 +167,9 @@ def relay_standard_streams(describe_drops: Callable[[int], str]) -> OutputRelay:
     relay = OutputRelay(sys.stderr or os.fdopen(2, "w", closefd=False), describe_drops)
     sys.stderr = relay.stream
     return relay
+
+
+def child_stderr_fd() -> int | None:
+    """Return the `stderr` argument for starting a child process: the relay's descriptor, or None without a relay."""
+    raw_stream = getattr(sys.stderr, "buffer", None)
+    return raw_stream.fileno() if isinstance(raw_stream, _DroppingWriter) else None

@@ -321,6 +321,13 @@ def test_doctor_reports_problem_if_all_voters_respond_but_none_is_leader(healthy
     )
 
 
+def test_leaderless_nodes_get_the_advice_to_update_seed_nodes(healthy_survey):
+    for node in healthy_survey.nodes:
+        node.status |= {"role": "follower", "leader_id": 0}
+    findings = problems_and_warnings(healthy_survey)
+    assert {finding.check for finding in findings if "update seed_nodes" in finding.step} == {"majority", "nodes"}
+
+
 def test_node_with_only_raft_port_open_is_diagnosed_as_awaiting_seeds(healthy_survey):
     make_unresponsive(healthy_survey.nodes[1], raft_port=PORT_OPEN, reachable=False)
     finding = problems_and_warnings(healthy_survey)[0]

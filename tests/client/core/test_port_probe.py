@@ -20,7 +20,8 @@ from danube_raft.node.handler import OpenPort
 from danube_raft.node.transport import authenticator
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort
-from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.credentials import NodeKeys, public_key
+from danube_raft_cli.diagnostics.survey import Surveyor
 
 
 @contextmanager
@@ -28,6 +29,7 @@ def client_port(keys, is_hung=False, connections_max=0):
     """Yield the address of a port. Its authenticator runs in a thread, unless the node is hung."""
     address, is_stopping = f"127.0.0.1:{free_ports(1)[0]}", threading.Event()
     node_keys = keys and NodeKeys((keys.cluster,), secrets.token_bytes(32))
+    known_keys = {"", keys and public_key(keys.admin)}
     limit = ConnectionLimit(connections_max)
 
     def authenticate():
@@ -37,7 +39,9 @@ def client_port(keys, is_hung=False, connections_max=0):
 
     with (
         zmq.Context() as context,
-        closing(Authenticator(context, Counter(), lambda key: not key, AUTHENTICATION_FAILURE, limit)) as guard,
+        closing(
+            Authenticator(context, Counter(), lambda key: key in known_keys, AUTHENTICATION_FAILURE, limit)
+        ) as guard,
         closing(ClientPort(context, Config(client_listen=address), Counter(), node_keys)) as port,
     ):
         port.send([OpenPort()])
@@ -93,3 +97,13 @@ def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path, monkeypatc
 
     with client_port(keys, is_hung=True) as address:
         until(lambda: "does not respond" in error_message(), "the diagnosis")
+
+
+def test_doctor_finds_the_limit_with_a_key_that_is_not_exempt(tmp_path):
+    keys, key_file = admin_key_file(tmp_path / "keys")
+    with (
+        client_port(keys, connections_max=1) as address,
+        MetadataStore(address, key_file=key_file, timeout_ms=1_000) as store,
+    ):
+        surveyor = Surveyor(store, address, keyring=Keyring(key_file=key_file))
+        until(lambda: surveyor.collect().nodes[0].is_at_connection_limit, "the diagnosis")
