@@ -435,7 +435,7 @@ def member_change_timeout_error(response: MemberChangeProgress, timeout_ms: int)
     )
 
 
-def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool) -> Request[int]:
+def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool = False) -> Request[int]:
     """Set the paths and flags of a user."""
     read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
     op = UserSetOp(name=name, read=read, write=write, admin=admin, snapshot=snapshot)
