@@ -2,6 +2,7 @@
 
 import io
 import random
+import shutil
 import subprocess
 import sys
 
@@ -45,6 +46,18 @@ def test_age_tool_reads_and_writes_same_format(tmp_path, size):
     for options in ((), ("--armor",)):
         encrypted = run_tool("age", "--recipients-file", recipients_file, *options, data=data)
         assert decrypt_bytes(encrypted, read_identities(identity_file)) == data
+
+
+@pytest.mark.skipif(not shutil.which("ssh-keygen"), reason="needs ssh-keygen")
+@pytest.mark.parametrize("key_type", ["ed25519", "rsa"])
+def test_ssh_keys_work_unless_they_have_a_passphrase(tmp_path, key_type):
+    key, command = tmp_path / "key", ("ssh-keygen", "-q", "-a", "1", "-f", tmp_path / "key")
+    subprocess.run([*command, "-t", key_type, "-b", "2048", "-C", "a@b", "-N", ""], check=True, timeout=60)
+    encrypted = encrypt_bytes(b"data", read_recipients(tmp_path / "key.pub"))
+    assert decrypt_bytes(encrypted, read_identities(key)) == b"data"
+    subprocess.run([*command, "-p", "-P", "", "-N", "passphrase"], check=True, timeout=60)
+    with pytest.raises(InvalidArgument, match="without a passphrase"):
+        read_identities(key)
 
 
 @pytest.mark.parametrize("style", FILE_STYLES)

@@ -1,12 +1,14 @@
 """A backup gets its name only after it is verified, in a directory and in a real S3 server that fails."""
 
 import random
+import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+from certificates import issue
 from s3_server import ACCESS_KEY_ID, BUCKET, SECRET
 from saved_snapshots import save_snapshot
 
@@ -153,6 +155,25 @@ def test_missing_credentials_name_the_variables(s3, monkeypatch):
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
         with pytest.raises(S3Failed, match=r"found no credentials.*set AWS_ACCESS_KEY_ID"):
             S3Prefix(f"s3://{BUCKET}").list_files()
+
+
+def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
+    class EmptyBucket(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: 19\r\n\r\n<ListBucketResult/>")
+
+    issue(tmp_path, "ca", is_ca=True)
+    issue(tmp_path, "s3", "ca")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "s3.pem", tmp_path / "s3-key.pem")
+    with HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=lambda: [server.handle_request() for _ in range(2)], daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
+        with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
+            S3Prefix(f"s3://{BUCKET}").list_files()
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
+        assert S3Prefix(f"s3://{BUCKET}").list_files() == []
 
 
 def test_endpoint_with_password_is_rejected_unquoted(s3, monkeypatch):

@@ -11,7 +11,7 @@ from cluster_keys import ClusterKeys
 from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
-from real_node import WAIT_S, RealNode, until
+from real_node import PROCESSES, WAIT_S, RealNode, until
 
 from danube_raft.backup.catalog import backup_name, find_backups
 from danube_raft.backup.location import BackupDirectory
@@ -92,3 +92,18 @@ def test_unusable_backup_dir_is_reported_until_fixed(tmp_path):
         assert values["backup_bytes"] in [path.stat().st_size for path in directory.glob("*.snap")]
         assert values["backup_age_seconds"] < WAIT_S
         assert values["backup_interval_seconds"] == 2
+
+
+def test_future_dated_backup_is_reported_and_postpones_nothing(tmp_path):
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    with RealNode(tmp_path / "data", progress_ms=100) as node:
+        with node.store() as store:
+            (directory / backup_name(store.status()["cluster_id"], time.time() + 1_800)).touch()
+        node.stop()
+        node.environment["DANUBE_RAFT_BACKUP_DIR"] = str(directory)
+        node.start()
+        until(lambda: node.count_in_log("written and verified"), "a backup")
+        until(lambda: "dated in the future" in node.run("doctor", "--endpoints", node.endpoint).stdout, "the warning")
+        until(lambda: len(node.processes()) == 1 + len(PROCESSES), "the backup process to exit")
+    assert len(list(directory.glob("*.snap"))) == 2
