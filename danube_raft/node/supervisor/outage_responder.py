@@ -26,6 +26,8 @@ from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
 from danube_raft.wire.credentials import NodeKeys
 
 TICK_INTERVAL_MS = 1_000
+MAX_ARRAY_ITEMS = 1_024
+"""Limits the memory that decoding a request can take."""
 
 
 class _OutageResponder(Handler):
@@ -50,8 +52,9 @@ class _OutageResponder(Handler):
     def receive(self, edge: str, message: Any, now: int) -> None:  # noqa: ARG002
         if not isinstance(message, FromClient):
             return
+        decoder = codec.StreamDecoder(MAX_ARRAY_ITEMS, len(message.body))
         with suppress(codec.Malformed):
-            requests = takewhile(is_request, islice(codec.unpack_stream(message.body), self._max_requests))
+            requests = takewhile(is_request, islice(decoder.feed(message.body), self._max_requests))
             replies = [codec.pack((VERSION, request[REQUEST_ID], *self._reply_fields)) for request in requests]
             if replies:
                 self.outbox.append((CLIENTS, (message.envelope, b"".join(replies))))
