@@ -4,7 +4,7 @@ import pytest
 from real_node import RealNode, until
 
 from danube_raft.config import MIB
-from danube_raft.errors import NoConnection, NoLeader, NoSpace, Timeout
+from danube_raft.errors import NoSpace, Rejected
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 
 VALUE = "v" * 1_000_000
@@ -54,8 +54,8 @@ def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
         node.spawn()
 
         def is_named_to_clients():
-            with pytest.raises((NoLeader, NoConnection, Timeout)) as rejection, node.store(timeout_ms=1_000) as client:
-                client.delete_prefix("/fill/")
+            with pytest.raises(Rejected) as rejection, node.store(timeout_ms=1_000) as client:
+                client.count("/fill/")
             return "out of memory" in rejection.value.message
 
         until(is_named_to_clients, "the cause in a client's error", wait_s=120)

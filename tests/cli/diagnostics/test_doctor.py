@@ -89,7 +89,7 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
         ),
         (
             "status",
-            {"memory_capacity_bytes": 50 << 20, "state_bytes": 45 << 20},
+            {"memory_node_id": 2, "memory_capacity_bytes": 50 << 20, "state_bytes": 45 << 20},
             "memory",
             "warning",
             "45 MiB of the 50",
