@@ -65,6 +65,7 @@ def save(
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
     stored in $TMPDIR, as it is before encryption or an upload. A URL is a prefix unless it ends in .snap or .age.
     """
+    from danube_raft.backup.catalog import is_backup_name
     from danube_raft.backup.encryption import parse_recipient, read_recipients
 
     from .snapshot_target import save_to_target
@@ -77,6 +78,11 @@ def save(
     with explain_consistency(consistency, "snapshot"):
         address, endpoint, meta, file_sha256 = save_to_target(
             file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency)
+        )
+    if consistency is CopyConsistency.STALE and is_backup_name(Path(address).name):
+        warn(
+            "this file counts as the latest backup in its location, although an earlier backup may contain more "
+            "writes: compare them with `danube-raft snapshot status` before you recover"
         )
     fields = meta._asdict() | {"file": address, "endpoint": endpoint, "sha256": meta.sha256.hex()}
     fields = {key: fields[key] for key in ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")}

@@ -84,6 +84,8 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
         if identities and file.peek().startswith(encryption.SIGNATURES):
             path = _stage(encryption.decrypt(file, name, identities), "decrypt", name, cleanup)
             file = cleanup.enter_context(path.open("rb"))
+        elif identities:
+            warn(f"{name} is not encrypted, so --identity was not used")
         if (chunks := archive.extract(file, name, content or archive.SNAPSHOT_CONTENT)) is not None:
             path = _stage(chunks, "decompress", name, cleanup)
         try:
@@ -113,11 +115,18 @@ def _fetch(source: str, cleanup: ExitStack) -> tuple[str, Path]:
 
 
 def _download(url: str, cleanup: ExitStack) -> tuple[str, Path]:
-    from danube_raft.backup.s3 import S3Prefix, split_object_url
+    from danube_raft.backup.s3 import S3AccessDenied, S3Prefix, split_object_url
 
     parent_url, name = split_object_url(url)
     location = S3Prefix(parent_url)
-    if not (name and location.has_file(name)):
+    try:
+        is_object = bool(name) and location.has_file(name)
+    except S3AccessDenied:
+        # Permission for the objects below a prefix does not cover an object with the name of that prefix.
+        if not S3Prefix(url).list_files():
+            raise
+        is_object = False
+    if not is_object:
         location = S3Prefix(url)
         name = _find_latest_name(location)
     return location.address(name), _stage(location.read(name), "download", location.address(name), cleanup)

@@ -52,6 +52,11 @@ def backup_name(cluster_id: int, started_at: float, is_encrypted: bool = False) 
     return name + ENCRYPTED_SUFFIX if is_encrypted else name
 
 
+def is_backup_name(name: str) -> bool:
+    """Whether listings and retention treat a file with this name as a backup."""
+    return _BACKUP_NAME_PATTERN.fullmatch(name) is not None
+
+
 def unfinished_name(cluster_id: int, writer_id: int) -> str:
     """Return the name of a backup until it is verified. A node passes its ID, so it overwrites its own leftover."""
     return f"{NAME_PREFIX}{cluster_id}-node-{writer_id}{TEMP_SUFFIX}"
@@ -72,8 +77,12 @@ def find_backups(files: Iterable[StoredFile], now: float, cluster_id: int | None
 def find_expired_names(
     files: Sequence[StoredFile], now: float, cluster_id: int, new_name: str, keep_count: int
 ) -> list[str]:
-    """Return the files of this cluster that retention deletes, after the backup `new_name` has been verified."""
-    older_names = [backup.name for backup in find_backups(files, now, cluster_id) if backup.name != new_name]
+    """Return the files of this cluster that retention deletes, after the backup `new_name` has been verified.
+
+    Only backups that rank below `new_name` expire. Concurrent writers could otherwise delete each other's new backups.
+    """
+    names = [backup.name for backup in find_backups(files, now, cluster_id)]
+    older_names = names[: names.index(new_name)] if new_name in names else []
     unfinished_pattern = re.compile(rf"{NAME_PREFIX}{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
     return older_names[: max(0, len(older_names) + 1 - keep_count)] + [
         file.name

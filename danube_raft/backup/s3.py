@@ -50,6 +50,10 @@ class S3Failed(DanubeRaftError):
     """A request to S3 failed."""
 
 
+class S3AccessDenied(S3Failed):
+    """S3 rejected the credentials, or they lack a permission."""
+
+
 def parse_url(url: str) -> tuple[str, str]:
     """Return the bucket and the key or prefix of an S3 URL, without outer slashes. Raises InvalidArgument."""
     match = _URL_PATTERN.fullmatch(url)
@@ -122,13 +126,20 @@ class S3Prefix:
 
     def rename(self, name: str, new_name: str) -> None:
         with self._convert_errors("write", new_name):
-            if self._store.head(self._key(name))["size"] <= MAX_SERVER_COPY_BYTES:
+            size_bytes = self._store.head(self._key(name))["size"]
+            if size_bytes <= MAX_SERVER_COPY_BYTES:
                 self._store.copy(self._key(name), self._key(new_name))
             else:
                 # obstore cannot send a request from the thread in which it consumes an iterator.
                 with ThreadPoolExecutor(1) as reader:
                     chunks = self.read(name)
                     self.write(new_name, iter(lambda: reader.submit(next, chunks, b"").result(), b""))
+            copied_bytes = self._store.head(self._key(new_name))["size"]
+        if copied_bytes != size_bytes:
+            self.delete(new_name)
+            raise S3Failed(
+                f"cannot write {self.address(new_name)}: the copy has {copied_bytes} bytes instead of {size_bytes}"
+            )
         # The new object is complete. Retention deletes a leftover, or reports why it cannot.
         with suppress(S3Failed):
             self.delete(name)
@@ -139,12 +150,13 @@ class S3Prefix:
 
     @contextmanager
     def _convert_errors(self, operation: str, name: str = "") -> Iterator[None]:
-        from obstore.exceptions import BaseError  # noqa: PLC0415 -- an optional extra
+        from obstore.exceptions import BaseError, PermissionDeniedError  # noqa: PLC0415 -- an optional extra
 
         try:
             yield
         except (BaseError, OSError) as error:
-            raise S3Failed(f"cannot {operation} {self.address(name)}: {describe_failure(str(error))}") from None
+            error_type = S3AccessDenied if isinstance(error, PermissionDeniedError) else S3Failed
+            raise error_type(f"cannot {operation} {self.address(name)}: {describe_failure(str(error))}") from None
 
 
 def _create_store(bucket: str) -> S3Store:

@@ -57,3 +57,16 @@ def test_future_dated_backup_is_not_latest_and_expires_first():
     files = [StoredFile(name, 1, START) for name in (future, old, new)]
     assert [backup.name for backup in find_backups(files, START)] == [future, old, new]
     assert find_expired_names(files, START, CLUSTER, new, 2) == [future]
+
+
+@pytest.mark.parametrize("keep_count", [1, 2])
+def test_concurrent_writers_never_delete_the_latest_backup(keep_count):
+    names = [backup_name(CLUSTER, START - age_s) for age_s in (HOUR, 2, 1, 0)]
+    files = [StoredFile(name, 1, START) for name in names]
+    expired = {name for new in names[1:] for name in find_expired_names(files, START, CLUSTER, new, keep_count)}
+    assert sorted(expired) == names[:-keep_count]
+
+
+def test_retention_deletes_no_backup_if_new_backup_is_gone():
+    files = [StoredFile(backup_name(CLUSTER, START - HOUR), 1, START)]
+    assert find_expired_names(files, START, CLUSTER, backup_name(CLUSTER, START), 1) == []

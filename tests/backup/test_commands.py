@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from real_node import RealNode, embedded_node, until
-from s3_server import ACCESS_KEY_ID, BUCKET, SECRET
+from s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
 from saved_snapshots import OLD_CLUSTER, save_snapshot
 
 from danube_raft import MetadataStore
@@ -108,6 +108,27 @@ def test_truncated_latest_object_is_reported_as_corrupt(s3, run, key_files, tmp_
     source = "--from", f"s3://{BUCKET}/{prefix}", "--identity", key_files[1]
     assert f"{newer} is truncated" in run("node", "recover", "--data-dir", tmp_path / "new", *source, code=11)
     assert not (tmp_path / "new").exists()
+
+
+def test_prefix_is_read_with_permission_only_below_it(s3, run, tmp_path, monkeypatch):
+    data = save_snapshot(tmp_path).read_bytes()
+    for key in (f"limited/{backup_name(OLD_CLUSTER, 0)}", "forbidden.snap"):
+        s3.client().put(key, data)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", LIMITED_ACCESS_KEY_ID)
+    assert str(OLD_CLUSTER) in run("snapshot", "status", f"s3://{BUCKET}/limited")
+    assert "forbidden.snap: HTTP 403" in run("snapshot", "status", f"s3://{BUCKET}/forbidden.snap", code=1)
+
+
+def test_identity_for_unencrypted_backup_prints_warning(key_files, tmp_path, capfd):
+    with staged_input(str(save_snapshot(tmp_path)), key_files[1]):
+        assert "is not encrypted, so --identity was not used" in capfd.readouterr().err
+
+
+def test_stale_save_warns_when_it_becomes_latest_backup(endpoints, tmp_path, capfd):
+    for target, is_latest in ((tmp_path / "survivor.snap", False), (tmp_path, True)):
+        with pytest.raises(SystemExit, match=r"^0$"):
+            main(["snapshot", "save", str(target), "--consistency", "stale", *endpoints])
+        assert ("counts as the latest backup" in capfd.readouterr().err) == is_latest
 
 
 def test_latest_skips_future_and_never_guesses_the_cluster(run, tmp_path):

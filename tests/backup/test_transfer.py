@@ -61,6 +61,16 @@ def test_truncated_or_altered_upload_keeps_previous_file(location, monkeypatch, 
     assert b"".join(location.read(NAME)) == b"old"
 
 
+def test_truncated_copy_does_not_remain_as_a_backup(s3, monkeypatch):
+    monkeypatch.setattr(s3_module, "MAX_SERVER_COPY_BYTES", 0)
+    location = S3Prefix(f"s3://{BUCKET}/short-copy")
+    write = location.write
+    monkeypatch.setattr(location, "write", lambda name, chunks: write(name, [b"ne"] if name == NAME else chunks))
+    with pytest.raises(S3Failed, match="has 2 bytes instead of 3"):
+        store_verified(location, [b"new"], NAME, TEMPORARY_NAME)
+    assert s3.names("short-copy") == []
+
+
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_corrupt_source_snapshot_leaves_no_file(location, tmp_path, key_files, is_encrypted):
     path = save_snapshot(tmp_path)
@@ -172,7 +182,10 @@ def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
         with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
             S3Prefix(f"s3://{BUCKET}").list_files()
-        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
+        issue(tmp_path, "other-ca", is_ca=True)
+        certificates = [(tmp_path / f"{name}.pem").read_text() for name in ("other-ca", "ca")]
+        (tmp_path / "bundle.pem").write_text("".join(certificates))
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "bundle.pem"))
         assert S3Prefix(f"s3://{BUCKET}").list_files() == []
 
 

@@ -17,6 +17,8 @@ from real_node import START_S, WAIT_S, run_command, until
 
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "backup-tools" / "bin"
 BUCKET, ACCESS_KEY_ID, SECRET = "backups", "TESTACCESSKEYID", "test-secret-f3a9c1"
+LIMITED_ACCESS_KEY_ID = "TESTLIMITEDKEYID"
+"""With `SECRET`, it may list the bucket and read below the prefix `limited`."""
 
 
 def find_tool(name):
@@ -101,9 +103,15 @@ class S3Server:
         self._gateway.wait(WAIT_S)
 
     def __enter__(self):
-        credentials = [{"accessKey": ACCESS_KEY_ID, "secretKey": SECRET}]
-        identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
-        (self._directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        actions_by_key_id = {
+            ACCESS_KEY_ID: ["Admin", "Read", "Write", "List"],
+            LIMITED_ACCESS_KEY_ID: [f"List:{BUCKET}", f"Read:{BUCKET}/limited/*"],
+        }
+        identities = [
+            {"name": key_id, "credentials": [{"accessKey": key_id, "secretKey": SECRET}], "actions": actions}
+            for key_id, actions in actions_by_key_id.items()
+        ]
+        (self._directory / "s3.json").write_text(json.dumps({"identities": identities}))
         self._storage = self._spawn(
             "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-master.peers=none", "-dir=.",
             "-filer", "-filer.localSocket=filer.sock", "-volume.max=100", "-master.volumeSizeLimitMB=1024",
