@@ -14,8 +14,9 @@ the leader was paused. The expiry then has no effect, and the timestamp of its e
 Every node, whatever its role, also tracks the age of its history (`retention.py`) and releases unused memory
 (`memory.py`).
 
-If the store fills the memory, the leader also compacts retained history, oldest first, because deleted values occupy
-memory until they are compacted. It does so only if that lets the cluster accept writes again.
+Deleted values occupy memory until they are compacted. If the store is in the last quarter of the memory capacity, the
+leader therefore compacts retained history, oldest first. It does so only if that can free a quarter of the capacity,
+or lets a full store accept writes again.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ from danube_raft.wire.status import KvStatus
 
 HOUSEKEEPING_DELAY_MS = 100
 """Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
-FULL_MEMORY_CHECK_INTERVAL_MS = 1_000
+MEMORY_MARGIN_DIVISOR = 4
+MEMORY_CHECK_INTERVAL_MS = 1_000
 """The delay before history is compacted to free memory, so that a brief shortage does not discard it."""
 
 
@@ -50,7 +52,7 @@ class Housekeeping(Service):
     ) -> None:
         self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
         self._memory = memory
-        self._next_full_memory_check_at = 0
+        self._next_memory_check_at = NEVER
         self._replica = replica
         self._write_service = write_service
         self._is_caught_up = is_caught_up
@@ -130,18 +132,21 @@ class Housekeeping(Service):
         self.wake(pacer.ready_at)
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
-        """Return the next revision to compact to while the store fills the memory, or None if that would not help."""
-        memory, machine = self._memory, self._replica.machine
-        excess_bytes = machine.state_bytes - memory.capacity_bytes
-        if memory.full_since == NEVER or excess_bytes < 0:
+        """Return the next revision to compact to while memory is short, or None if that would not help."""
+        machine, capacity_bytes = self._replica.machine, self._memory.capacity_bytes
+        history, excess_bytes = machine.history, machine.state_bytes - capacity_bytes
+        margin_bytes = capacity_bytes // MEMORY_MARGIN_DIVISOR
+        if excess_bytes < -margin_bytes:
+            self._next_memory_check_at = NEVER
             return None
-        check_at = max(memory.full_since + FULL_MEMORY_CHECK_INTERVAL_MS, self._next_full_memory_check_at)
-        if now < check_at:
-            self.wake(check_at)
+        if self._next_memory_check_at == NEVER:
+            self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
+        if now < self._next_memory_check_at:
+            self.wake(self._next_memory_check_at)
             return None
-        history = machine.history
-        if not history.events or history.reclaimable_bytes() <= excess_bytes:
-            self._next_full_memory_check_at = now + FULL_MEMORY_CHECK_INTERVAL_MS
+        worthwhile_bytes = excess_bytes if excess_bytes >= 0 else margin_bytes
+        if not history.events or history.reclaimable_bytes() <= worthwhile_bytes:
+            self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
         # Each step drops at most the older half of the events.
         return history.next_compaction_step(history.events[len(history.events) // 2][MOD_REVISION])

@@ -57,8 +57,7 @@ class MemoryMonitor(Service):
         """The size at which the store stops growing."""
         self.write_window_bytes = UNLIMITED_BYTES
         """The size of this node's writes in flight up to which `check_growth` need not be called."""
-        self.full_since = NEVER
-        """When the store reached `capacity_bytes`; NEVER while it is smaller."""
+        self._is_full = False
         self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._replica = replica
@@ -102,12 +101,12 @@ class MemoryMonitor(Service):
         if 0 < status.memory_capacity_bytes <= self.capacity_bytes:
             self.capacity_bytes, self._limiting_node_id = status.memory_capacity_bytes, status.memory_node_id
         if self.capacity_bytes == UNLIMITED_BYTES:
-            self.write_window_bytes, self.full_since = UNLIMITED_BYTES, NEVER
+            self.write_window_bytes, self._is_full = UNLIMITED_BYTES, False
             return
         remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.state_bytes)
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
-        self.full_since = NEVER if remaining_bytes else min(self.full_since, now)
+        self._is_full = not remaining_bytes
         if self._is_caught_up():
             self._report_to_consensus()
             self._log_changes(now)
@@ -145,7 +144,7 @@ class MemoryMonitor(Service):
             if finding is not None and finding != self._logged_quota_finding:
                 log.warning("%s; %s", *finding)
             self._logged_quota_finding = finding
-        if self.full_since != NEVER:
+        if self._is_full:
             if self._log_recovery_at == NEVER:
                 log.warning("%s", describe_low_memory(self._limiting_node_id, self.capacity_bytes))
             self._log_recovery_at = now + RECOVERY_LOG_DELAY_MS
@@ -154,7 +153,7 @@ class MemoryMonitor(Service):
             log.info("there is enough memory again: the store can grow to %d MiB", self.capacity_bytes // MIB)
 
     def report(self) -> KvStatus:
-        status: KvStatus = {"low_memory": self.full_since != NEVER}
+        status: KvStatus = {"low_memory": self._is_full}
         if self.capacity_bytes != UNLIMITED_BYTES:
             status["memory_capacity_bytes"], status["memory_node_id"] = self.capacity_bytes, self._limiting_node_id
         if self._limit is not None:

@@ -2,6 +2,7 @@
 
 import os
 import random
+from itertools import count
 
 import pytest
 from stepped_cluster import ClusterNode, SteppedCluster
@@ -79,6 +80,16 @@ def test_delete_makes_room_without_a_manual_compaction():
     assert not any(node.kv_status()["low_memory"] for node in cluster.running_nodes())
 
 
+def test_refill_after_many_deletes_is_not_rejected():
+    cluster, leader, _, _ = start_cluster()
+    fill(cluster, leader)
+    assert {cluster.call(leader, "delete", f"/fill/{number}")[0] for number in range(32)} == {0}
+    cluster.advance(3_000)
+    for number in range(22):
+        assert put(cluster, leader, f"/new/{number}") == 0
+        cluster.advance(500)
+
+
 def test_history_is_retained_if_compaction_would_not_make_room():
     cluster, leader, small_node, _ = start_cluster()
     assert put(cluster, leader, "/fill/0") == 0
@@ -149,7 +160,10 @@ def test_random_bursts_stay_within_capacity_and_match_model(seed):
     randomness, model, statuses = random.Random(seed), {}, set()
     cluster, *_ = start_cluster()
     nodes = cluster.running_nodes()
-    for burst in range(25):
+    for burst in count():
+        if burst >= 25 and NoSpace.code in statuses:
+            break
+        assert burst < 200, "the store never became full"
         requests = []
         for number in range(randomness.choice((1, 10, 100))):
             node, key = randomness.choice(nodes), f"/{randomness.randrange(4)}/{burst}-{number}"
@@ -163,7 +177,7 @@ def test_random_bursts_stay_within_capacity_and_match_model(seed):
             if reply[REPLY_STATUS] == 0:
                 model[key] = value
         assert sum(map(len, model.values())) <= MAX_STORE_BYTES
-        if randomness.random() < 0.1:
+        if burst < 25 and randomness.random() < 0.1:
             prefix = f"/{randomness.randrange(4)}/"
             assert cluster.call(randomness.choice(nodes), "delete_prefix", prefix)[0] == 0
             model = {key: value for key, value in model.items() if not key.startswith(prefix)}
