@@ -46,6 +46,8 @@ def ui(
     To run it on a remote host, choose a port and forward it:
       ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
     """
+    from danube_raft.client.core.keyring import Keyring
+
     from .api import UiApi
     from .server import UiServer
 
@@ -54,7 +56,7 @@ def ui(
             signal.signal(signal_number, signal.default_int_handler)
     with (
         settings.store(raw=True) as store,
-        UiServer(port, UiApi(store, settings.endpoints)) as server,
+        UiServer(port, UiApi(store, settings.endpoints, Keyring(key_file=settings.key_file))) as server,
         ExitStack() as cleanup,
         suppress(KeyboardInterrupt),
     ):

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import typer
 
+from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
@@ -128,7 +129,7 @@ class _Caller(NamedTuple):
 class UiApi:
     """The API handlers, backed by a store opened with `raw=True`. All are thread-safe and may raise store errors."""
 
-    def __init__(self, store: MetadataStore, endpoints: str) -> None:
+    def __init__(self, store: MetadataStore, endpoints: str, keyring: Keyring | None = None) -> None:
         self.read_handlers: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
             "me": self.whoami, "search": self.search, "history": self.history, "version": self.version,
@@ -146,7 +147,7 @@ class UiApi:
         }
         self._store = store
         self._endpoints = endpoints
-        self._surveyor = Surveyor(store, endpoints)
+        self._surveyor = Surveyor(store, endpoints, keyring=keyring)
         self._survey_lock = threading.Lock()
         self._cached_survey: Survey | None = None
         self._surveyed_at = 0.0

@@ -22,6 +22,7 @@ from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Aut
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
 from danube_raft_cli.diagnostics.survey import Surveyor
+from danube_raft_cli.ui.api import UiApi
 
 
 @contextmanager
@@ -107,3 +108,5 @@ def test_doctor_finds_the_limit_with_a_key_that_is_not_exempt(tmp_path):
     ):
         surveyor = Surveyor(store, address, keyring=Keyring(key_file=key_file))
         until(lambda: surveyor.collect().nodes[0].is_at_connection_limit, "the diagnosis")
+        web_ui = UiApi(store, address, Keyring(key_file=key_file))
+        until(lambda: any("connection limit" in check["text"] for check in web_ui.cluster({})["checks"]), "the web UI")
