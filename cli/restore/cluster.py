@@ -118,11 +118,14 @@ class RestoreScope:
         except PermissionDenied:
             return True
 
-    def history_limits(self) -> HistoryLimits:
-        """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults."""
+    def history_limits(self, is_one_revision: bool = False) -> HistoryLimits:
+        """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults.
+
+        With `is_one_revision`, the limits apply to events that share a revision, as those of a transaction do.
+        """
         defaults = Config()
         max_events = self.status.get("history_max_events", defaults.history_max_events)
-        if not self.status.get("history_retention_ms"):
+        if not is_one_revision and not self.status.get("history_retention_ms"):
             # A restore writes one event per revision.
             max_events = min(max_events, self.status.get("history_retention_revisions") or max_events)
         return HistoryLimits(

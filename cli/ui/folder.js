@@ -16,8 +16,9 @@ function addNotice() {
     element.remove();
     $("find-prefix").focus();
   };
-  $("notices").prepend(element);
   return (kind, content, action) => {
+    // The result of an undo must appear even if the user has dismissed the notice while waiting.
+    if (!element.isConnected) $("notices").prepend(element);
     element.className = `notice ${kind}`;
     setChildren(element, h("div", {}, content), action, button("Dismiss", dismiss));
     element.focus();
@@ -89,14 +90,17 @@ function offerUndo(folder, {deleted, revision, undo_command}, confirmedCount) {
     folderName = () => span("data", unhex(folder));
   const summary = () => paragraph("", `Deleted ${plural(deleted, "key")} in `, folderName(), ".");
   const undo = async () => {
-    showNotice("note", paragraph("", "Restoring ", folderName(), "…"));
+    showNotice("note", paragraph("", `Restoring ${plural(deleted, "key")} in `, folderName(), "…"));
     try {
-      const result = await callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision)}});
+      const result = await callApi("undo_delete", {}, {change: {prefix_id: folder, revision: String(revision)}}),
+        restored = formatCount(result.created + result.unchanged);
       showNotice(
         resultKind(result),
         [
-          paragraph("", `Restored ${formatCount(result.created)} of ${plural(deleted, "key")} in `, folderName(), "."),
+          paragraph("", `Restored ${restored} of ${plural(deleted, "key")} in `, folderName(), "."),
           interruptionNote(result),
+          result.interruption &&
+            paragraph("", h("b", {}, "Do not compact the history"), ", because Undo needs it for the remaining keys."),
           skippedGroups(result.skipped, "not restored"),
         ],
         result.interruption && button("Undo", undo),
@@ -137,11 +141,18 @@ async function deleteFolder(folder, warning = null) {
       ),
       plan.is_out_of_space &&
         paragraph("warning", "The cluster is rejecting writes that need space, so Undo may fail."),
+      plan.exceeds_quota &&
+        paragraph(
+          "problem",
+          renderInlineCode(
+            "Undo may need a higher quota (`danube-raft quota set`), because it writes a second copy of the keys.",
+          ),
+        ),
       plan.exceeds_history
         ? paragraph(
             "problem",
             renderInlineCode(
-              "Undo will not work, because the delete exceeds the retained history. Export the folder, or run " +
+              "Undo may not work, because the delete exceeds the retained history. Export the folder, or run " +
                 "`danube-raft snapshot save` first.",
             ),
           )

@@ -10,18 +10,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any
 
 from danube_raft.client.record import DELETE
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Prefix, when
 from danube_raft.errors import Compacted, InvalidArgument, Uncertain
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
 
 from ..commands.key_history import retained_changes
+from ..diagnostics.space import node_quota_bytes
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope, record_to_key_version
 from ..restore.plan import KeyRestore, LeaseRule, RestorePlan, SkipReason, build_plan, is_lock_key
@@ -62,14 +64,29 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
             change.key for change in plan.changes if change.key.startswith(_RESERVABLE_PREFIXES)
         ],
     }
+    undo_obstacles = find_undo_obstacles(plan, scope.history_limits(is_one_revision=True))
     return {
         "revision": revision,
         "count": key_count,
         "keys": [key_json(change.key) for change in plan.changes[:MAX_LISTED_KEYS]],
         "caveats": key_groups_json(caveats),
-        "exceeds_history": UndoObstacle.HISTORY in find_undo_obstacles(plan, scope.history_limits()),
+        "exceeds_history": UndoObstacle.HISTORY in undo_obstacles,
+        "exceeds_quota": _would_undo_exceed_quota(scope, revision),
         "is_out_of_space": any(map(scope.status.get, ("full", "low_space", "low_memory", "read_only", "alarms"))),
     }
+
+
+def _would_undo_exceed_quota(scope: RestoreScope, revision: int) -> bool:
+    """Whether the tombstones and a second copy of the folder exceed the free space. Reads at most that many bytes."""
+    state_bytes, quota_bytes = scope.status.get("state_bytes", 0), node_quota_bytes(scope.status)
+    free_bytes = quota_bytes - state_bytes
+    # Neither the tombstones nor the copy are larger than the store.
+    if free_bytes >= 2 * state_bytes:
+        return False
+    sizes = (
+        2 * (RECORD_OVERHEAD_BYTES + len(version.key)) + len(version.value) for version in scope.versions_at(revision)
+    )
+    return any(total_bytes > free_bytes for total_bytes in accumulate(sizes))
 
 
 def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) -> dict[str, Any]:
@@ -97,7 +114,10 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
 
 
 def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> dict[str, Any]:
-    """Restore the keys with `prefix` that `delete_revision` deleted, and report those that cannot be restored."""
+    """Restore the keys with `prefix` that `delete_revision` deleted, and report those that cannot be restored.
+
+    A key that has its old value and lease again, as after an interrupted undo, counts as unchanged.
+    """
     _check_prefix(prefix)
     if delete_revision < 2:
         raise InvalidArgument("an undo requires the revision of the delete")
@@ -111,17 +131,24 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
             elif key in deleted_keys:
                 rewritten_keys.add(key)
         # If compaction has removed one of the events above, this later read of an earlier revision fails.
-        restorable_keys = deleted_keys - rewritten_keys
-        versions = [version for version in scope.versions_at(delete_revision - 1) if version.key in restorable_keys]
+        old_versions = {version.key: version for version in scope.versions_at(delete_revision - 1)}
     except Compacted:
         raise InvalidArgument(
             f"cannot undo the delete, because revision {delete_revision - 1} is compacted. Nothing was restored. To "
             f"use a backup, run `danube-raft restore {shell_quote(scope.prefix)} --from BACKUP --only-missing`"
         ) from None
+    restorable_keys = deleted_keys - rewritten_keys
+    versions = [version for key, version in old_versions.items() if key in restorable_keys]
+    unchanged_keys = {
+        current.key
+        for current in scope.current_versions_of(rewritten_keys)
+        if (current.value, current.lease) == (old_versions[current.key].value, old_versions[current.key].lease)
+    }
     alive_leases = scope.alive_leases() if any(version.lease for version in versions) else ()
     plan = build_plan(versions, (), LeaseRule(alive_leases, is_same_cluster=True))
     skipped_keys = {_UNDO_SKIP_REASONS.get(reason, reason.value): keys for reason, keys in plan.skipped.items()}
-    return apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys), **skipped_keys})
+    result = apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys - unchanged_keys), **skipped_keys})
+    return {**result, "unchanged": len(unchanged_keys)}
 
 
 def _check_prefix(prefix: bytes) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from real_node import embedded_node
+from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
@@ -388,6 +388,31 @@ def test_deleted_folder_is_counted_first_and_undone(page, store):
     check_layouts(page, "undo-done")
     assert [record.raw for record in store.get_prefix("/tenants/acme/")] == [b"1", b"2"]
     assert page.locator("img").count() == 0
+
+
+def test_undo_stopped_by_quota_is_announced_and_resumed(page, store):
+    store.put_many({f"/blobs/{number}": bytes(500_000) for number in range(8)})
+    quota, notices, held_requests = store.quota(consistency="linearizable"), page.get_by_role("log"), []
+    store.set_quota(quota["state_bytes"] + 1_000_000)
+    try:
+        visit(page, "/blobs/")
+        click(page, "Delete folder")
+        expect(page.get_by_role("dialog")).to_contain_text("Undo may need a higher quota")
+        click(page, "Delete 8 keys")
+        page.route("**/undo_delete*", lambda route, _: held_requests.append(route), times=1)
+        click(page, "Undo")
+        expect(notices).to_contain_text("Restoring 8 keys in /blobs/")
+        click(page, "Dismiss")
+        until(lambda: page.title() and held_requests, "the request")
+        held_requests[0].continue_()
+        expect(notices).to_contain_text("Do not compact the history")
+        check_layouts(page, "undo-stopped", may_scroll=True)
+    finally:
+        store.set_quota(quota["quota_bytes"])
+    click(page, "Undo")
+    expect(notices).to_contain_text("Restored 8 of 8 keys in /blobs/.")
+    expect(notices).not_to_contain_text("not restored")
+    assert store.delete_prefix("/blobs/") == 8
 
 
 def test_exported_folder_is_imported_after_preview(page, store, tmp_path):

@@ -9,7 +9,7 @@ from itertools import islice
 
 import pytest
 from cluster_keys import ClusterKeys
-from real_node import embedded_node
+from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.operation import build_request
@@ -151,7 +151,9 @@ def test_folder_delete_and_undo_match_model(api, store, seed):
     model.keys |= restored
     model.check()
     assert (undo["created"], undo["overwritten"], undo["interruption"]) == (len(restored), 0, None)
-    assert listed_keys(*undo["skipped"]) == sorted(deleted.keys() - restored.keys())
+    lost_keys = sorted(key for key, state in deleted.items() if model.keys.get(key) != state)
+    assert listed_keys(*undo["skipped"]) == lost_keys
+    assert undo["unchanged"] == len(deleted) - len(restored) - len(lost_keys)
     assert api.undo_delete(confirm(result, **folder))["created"] == 0
     model.check()
 
@@ -216,7 +218,24 @@ def test_interrupted_undo_reports_progress_and_can_be_retried(api, store, monkey
         patch.setattr(store, "txn_many", fail_after_two)
         undo = api.undo_delete(undo_request)
     assert (undo["created"], undo["unconfirmed"], undo["interruption"]) == (2, 3, "no leader")
-    assert api.undo_delete(undo_request)["created"] == 3
+    undo = api.undo_delete(undo_request)
+    assert (undo["created"], undo["unchanged"], undo["skipped"]) == (3, 2, [])
+
+
+def test_preview_predicts_which_undo_the_quota_stops(tmp_path):
+    with (
+        embedded_node(tmp_path, quota_bytes=5 << 20, history_retention_revisions=30) as node,
+        MetadataStore(node.endpoint, raw=True) as store,
+    ):
+        api = UiApi(store, node.endpoint)
+        until(lambda: store.status()["quota_bytes"] == 5 << 20, "the quota")
+        store.put_many({f"/large/{number}": bytes(600_000) for number in range(8)})
+        store.put_many({f"/small/{number}": b"1" for number in range(40)})
+        for prefix, exceeds_quota in (("/small/", False), ("/large/", True)):
+            preview = api.preview_delete({"prefix": prefix})
+            assert (preview["exceeds_quota"], preview["exceeds_history"]) == (exceeds_quota, False)
+            undo = api.undo_delete(confirm(delete(api, prefix), prefix=prefix))
+            assert bool(undo["interruption"]) == exceeds_quota
 
 
 def test_read_only_cluster_deletes_but_rejects_undo_and_import(api, store):
@@ -257,7 +276,7 @@ def test_delete_names_its_limits_and_an_uncertain_outcome(api, store, monkeypatc
     with pytest.raises(InvalidArgument, match="all keys"):
         api.delete_folder({"revision": str(store.revision())})
     assert not api.preview_delete({"prefix": "/f/"})["exceeds_history"]
-    monkeypatch.setattr(RestoreScope, "history_limits", lambda _: HistoryLimits(2, 1 << 20))
+    monkeypatch.setattr(RestoreScope, "history_limits", lambda *_, **__: HistoryLimits(2, 1 << 20))
     assert api.preview_delete({"prefix": "/f/"})["exceeds_history"]
 
     def time_out(_):
