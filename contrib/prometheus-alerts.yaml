@@ -10,7 +10,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no leader and cannot accept writes"
-          description: Start the nodes that are down, or repair the network between them. If all addresses have changed, update seed_nodes.
+          description: >-
+            Start the nodes that are down, or repair the network between them. If all addresses have changed, update
+            seed_nodes.
 
       - alert: DanubeRaftNodeDown
         expr: up{job=~".*danube-raft.*"} == 0

@@ -347,6 +347,7 @@ def _metrics():
         etcd=processes[3:],
         backup=backup,
         has_etcd_port=True,
+        dropped_log_lines=lambda: {"log_lines_dropped": 0},
         last_restart=SimpleNamespace(process="etcd", cause="PortInUse"),
     )
     return {
