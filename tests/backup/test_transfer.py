@@ -154,8 +154,11 @@ def test_credentials_with_line_ends_and_quotes_work(s3, monkeypatch):
 
 
 def test_missing_credentials_name_the_variables(s3, monkeypatch):
+    requested_paths = []
+
     class EmptyMetadataService(BaseHTTPRequestHandler):
         def do_PUT(self):
+            requested_paths.append(self.path)
             self.send_error(404)
 
     with HTTPServer(("127.0.0.1", 0), EmptyMetadataService) as server:
@@ -165,6 +168,7 @@ def test_missing_credentials_name_the_variables(s3, monkeypatch):
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
         with pytest.raises(S3Failed, match=r"found no credentials.*set AWS_ACCESS_KEY_ID"):
             S3Prefix(f"s3://{BUCKET}").list_files()
+    assert requested_paths == ["/latest/api/token"]
 
 
 def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
