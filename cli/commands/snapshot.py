@@ -168,6 +168,8 @@ def list_backups(
     from danube_raft.backup.transfer import open_location
     from danube_raft.config.values import is_url
 
+    from .snapshot_hints import describe_missing_backup, describe_unlisted_snapshots
+
     if not is_url(address) and not Path(address).is_dir():
         raise typer.BadParameter(f"{address!r} is not a directory or an s3:// URL")
     location = open_location(address)
@@ -181,7 +183,7 @@ def list_backups(
             "future_dated": backup.is_future_dated,
             "file": location.address(backup.name),
         }
-        for backup in ([select_latest(location, backups)] if latest else backups)
+        for backup in ([select_latest(location, backups, cluster_id)] if latest else backups)
     ]
     rows = [
         [f"{entry['time']}{' (future)' if entry['future_dated'] else ''}", entry["size_bytes"], entry["file"]]
@@ -190,6 +192,8 @@ def list_backups(
     output_format = settings.format() if latest else settings.format(Format.TABLE)
     headers, addresses = column_headers(("time", "size_bytes", "file")), [str(entry["file"]) for entry in entries]
     show(output_format, entries[0] if latest else entries, headers, rows, addresses)
+    if hint := describe_unlisted_snapshots(location) if backups else describe_missing_backup(location, cluster_id):
+        warn(hint)
 
 
 @contextlib.contextmanager

@@ -42,11 +42,16 @@ IdentityOption = Annotated[
 ]
 
 
-def select_latest(location: Location, backups: Sequence[BackupFile]) -> BackupFile:
-    """Return the latest of the ranked `backups`. Raises typer.BadParameter unless they belong to one cluster."""
+def select_latest(location: Location, backups: Sequence[BackupFile], cluster_id: int | None = None) -> BackupFile:
+    """Return the latest of the ranked `backups`, which were selected by `cluster_id` if it is given.
+
+    Raises typer.BadParameter unless they belong to one cluster.
+    """
+    from .snapshot_hints import describe_missing_backup
+
     latest_by_cluster = {backup.cluster_id: backup for backup in backups}
     if not backups:
-        raise typer.BadParameter(f"found no backup at {location.address()}")
+        raise typer.BadParameter(describe_missing_backup(location, cluster_id))
     if len(latest_by_cluster) > 1:
         # A recovery changes the cluster ID, and so does a trial. Only the operator knows which cluster is meant.
         candidates = sorted(latest_by_cluster.values(), key=lambda backup: backup.started_at, reverse=True)

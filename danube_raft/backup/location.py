@@ -43,6 +43,9 @@ class Location(Protocol):
     def list_files(self) -> list[StoredFile]:
         """The files whose names start with `NAME_PREFIX`, in any order."""
 
+    def list_names(self) -> list[str]:
+        """The names of all entries, in any order. The name of a directory or prefix ends in a slash."""
+
     def read(self, name: str) -> Iterator[bytes]:
         """The content of a file, from the storage and not from a cache."""
 
@@ -79,6 +82,10 @@ class BackupDirectory:
                     if path.name.startswith(NAME_PREFIX) and stat.S_ISREG((attributes := path.stat()).st_mode):
                         files.append(StoredFile(path.name, attributes.st_size, attributes.st_mtime))
         return files
+
+    def list_names(self) -> list[str]:
+        with convert_os_errors(self._path, "list"), os.scandir(self._path) as entries:
+            return [f"{entry.name}/" if entry.is_dir(follow_symlinks=False) else entry.name for entry in entries]
 
     def read(self, name: str) -> Iterator[bytes]:
         for chunk in read_chunks(self._path / name):

@@ -98,6 +98,13 @@ class S3Prefix:
             if (name := item["path"].removeprefix(f"{self._prefix}/")).startswith(NAME_PREFIX)
         ]
 
+    def list_names(self) -> list[str]:
+        with self._convert_errors("list"):
+            listing = self._store.list_with_delimiter(self._prefix or None)
+        keys = [item["path"] for item in listing["objects"]] + [f"{key}/" for key in listing["common_prefixes"]]
+        # An object with the name of the prefix itself is the marker of a folder.
+        return [key.removeprefix(f"{self._prefix}/") for key in keys if key.rstrip("/") != self._prefix]
+
     def has_file(self, name: str) -> bool:
         """Whether the object exists and has content. Some servers present a prefix as an empty object."""
         with self._convert_errors("read", name), suppress(FileNotFoundError):

@@ -143,6 +143,44 @@ def test_latest_skips_future_and_never_guesses_the_cluster(run, tmp_path):
     assert run("snapshot", "list", tmp_path, "--latest", "--cluster-id", 1) == f"{latest}\n"
 
 
+def run_for_stderr(capfd, *arguments):
+    """Run a command that must succeed, and return its stderr."""
+    capfd.readouterr()
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main(list(map(str, arguments)))
+    return capfd.readouterr().err
+
+
+def test_prefix_without_backup_names_what_exists(s3, run, capfd):
+    url, name = f"s3://{BUCKET}/hints", backup_name(1, 0)
+    for key in ("manual/before.snap", f"dr/{name}"):
+        s3.client().put(f"hints/{key}", b"x")
+    for source, hint in (
+        (f"{url}/manual", "contains: before.snap. Only files named danube-raft-CLUSTER_ID-TIME.snap[.age]"),
+        (url, "contains: dr/, manual/."),
+        (f"{url}/d", f"{url} contains: dr/, manual/"),
+        (f"{url}/d/e", f"{url} contains: dr/, manual/"),
+        (f"{url}/dr/{name}/", f"{url}/dr/{name} is an object, not a prefix"),
+        (f"s3://{BUCKET}", f"s3://{BUCKET}/, which contains: "),
+        (f"s3://{BUCKET}/absent", f"s3://{BUCKET}/ contains: "),
+    ):
+        assert hint in run_for_stderr(capfd, "snapshot", "list", source)
+        assert hint in run("snapshot", "status", source, code=2)
+    assert "is an object" in run_for_stderr(capfd, "snapshot", "list", f"{url}/dr/{name}")
+    assert run_for_stderr(capfd, "snapshot", "list", f"{url}/dr") == ""
+
+
+def test_list_names_a_bounded_number_of_omitted_files(run, capfd, tmp_path):
+    assert "which is empty" in run_for_stderr(capfd, "snapshot", "list", tmp_path)
+    (tmp_path / "old").mkdir()
+    for name in (*"abcdefghijkl", "z.snap"):
+        (tmp_path / name).touch()
+    assert "z.snap, old/, a, b, c, d, e, f, g, h and 4 more." in run("snapshot", "status", tmp_path, code=2)
+    (tmp_path / backup_name(7, 0)).touch()
+    assert "also contains: z.snap. Only" in run_for_stderr(capfd, "snapshot", "list", tmp_path)
+    assert "only of these clusters: 7" in run("snapshot", "list", tmp_path, "--latest", "--cluster-id", 8, code=2)
+
+
 def test_decrypted_snapshot_has_no_name_on_disk(key_files, tmp_path, monkeypatch):
     path = save_snapshot(tmp_path)
     (tmp_path / "encrypted").write_bytes(encrypt_file(path, key_files[0]))
