@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any
@@ -179,7 +180,11 @@ def admin(file: ClusterKeyFileArgument) -> None:
     secret = secrets.token_bytes(32)
     keys = [ClusterKey(cluster_key.secret, _public_key(secret)) for cluster_key in read_file(file, ClusterKey)]
     create_key_files({ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
-    rewrite_key_file(file, keys)
+    try:
+        rewrite_key_file(file, keys)
+    except OSError:
+        Path(ADMIN_KEY_FILE).unlink()
+        raise
     print_line(
         f"{file} now authorizes the new {ADMIN_KEY_FILE}. {RESTART_ADVICE}. The new {ADMIN_KEY_FILE} is then "
         "accepted, and the old one is rejected"
@@ -216,7 +221,7 @@ def _make_access_key(cluster_key: ClusterKey, secret: bytes) -> UserKey:
 
 
 def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
-    """Write new key files that only their owner can read. Writes nothing if any of the files exists."""
+    """Write new key files that only their owner can read. Leaves no new file if one exists or cannot be written."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
     from danube_raft.wire.credentials import encode_key_line
@@ -224,13 +229,16 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
     for name in files:
         if os.path.lexists(name):
             raise ConfigInvalid(f"{name} already exists and may be the only copy of a secret: move it away first")
-    for name, keys in files.items():
-        path = Path(name)
-        path.touch(0o600, exist_ok=False)
-        with path.open("w") as file:
-            file.write("".join(f"{encode_key_line(key)}\n" for key in keys))
-            _fsync(file)
-        sync_directory(path.parent)
+    with ExitStack() as undo:
+        for name, keys in files.items():
+            path = Path(name)
+            path.touch(0o600, exist_ok=False)
+            undo.callback(path.unlink)
+            with path.open("w") as file:
+                file.write("".join(f"{encode_key_line(key)}\n" for key in keys))
+                _fsync(file)
+            sync_directory(path.parent)
+        undo.pop_all()
 
 
 def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey]) -> None:

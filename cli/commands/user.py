@@ -11,8 +11,10 @@ command lines.
 from __future__ import annotations
 
 import secrets
+import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from getpass import getpass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -169,7 +171,11 @@ def add(
             raise InvalidArgument(
                 f"user {name} already exists: see `danube-raft user set` and `danube-raft user key add`"
             )
-        _set_user(store, name, read or [], write or [], admin, snapshot)
+        with _warn_if_uncertain(
+            f"user {name} may have been added, without an access key. If {_format_command('show', name)} finds the "
+            f"user, run {_format_command('key', 'add', name, name)}; otherwise run this command again"
+        ):
+            _set_user(store, name, read or [], write or [], admin, snapshot)
 
     _add_key(settings, name, name, f"{name}.key", create_user)
 
@@ -192,13 +198,64 @@ def _add_user_without_access_key(
         op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
         validate_before_sending(op.declaration.name, op.to_wire())
     password = _read_password(name) if has_password else None
+    options = [f"--read={path}" for path in read_paths] + [f"--write={path}" for path in write_paths]
+    options += [flag for flag, is_set in (("--admin", admin), ("--snapshot", snapshot)) if is_set]
+    remedy = f"grant the permissions with {_format_command('set', name, *options)}"
     with settings.store() as store:
         if snapshot:
             _check_snapshot_permission_supported(store)
-        store.create_user(name, password)
+        with _warn_if_uncertain(
+            f"user {name} may have been added, without permissions. If {_format_command('show', name)} does not find "
+            f"the user, run this command again{f'; otherwise {remedy}' if has_permissions else ''}"
+        ):
+            store.create_user(name, password)
         if has_permissions:
-            _set_user(store, name, read_paths, write_paths, admin, snapshot)
+            with (
+                _remove_user_if_rejected(store, name, remedy, has_password),
+                _warn_if_uncertain(f"user {name} was added, but may have no permissions: {remedy}"),
+            ):
+                _set_user(store, name, read_paths, write_paths, admin, snapshot)
     print_line(f"added user {escape_controls(name)}")
+
+
+def _format_command(*arguments: str) -> str:
+    return f"`danube-raft user {shlex.join(arguments)}`"
+
+
+@contextmanager
+def _warn_if_uncertain(text: str) -> Iterator[None]:
+    """Print a warning if the block fails in a way that leaves the outcome of its write unknown."""
+    from danube_raft.errors import DanubeRaftError, Rejected
+
+    try:
+        yield
+    except (DanubeRaftError, KeyboardInterrupt) as error:
+        if not isinstance(error, Rejected):
+            warn(text)
+        raise
+
+
+@contextmanager
+def _remove_user_if_rejected(
+    store: MetadataStore, name: str, remedy: str, has_password: bool = False
+) -> Iterator[None]:
+    """Undo the first step of `user add` if the cluster rejects the second. `remedy` says how to complete the user."""
+    from danube_raft.errors import DanubeRaftError, Rejected
+
+    try:
+        yield
+    except Rejected:
+        try:
+            # Credentials or roles that this command did not add belong to a concurrent command.
+            user = store.users(name).get(name, {})
+            if not user.get("keys") and not user.get("roles") and user.get("has_password", False) == has_password:
+                store.remove_user(name)
+        except (DanubeRaftError, KeyboardInterrupt):
+            warn(
+                f"user {name} is incomplete, and removing it failed. If {_format_command('show', name)} finds the "
+                f"user, {remedy}; otherwise run this command again"
+            )
+        raise
 
 
 def _check_snapshot_permission_supported(store: MetadataStore) -> None:
@@ -326,7 +383,7 @@ def add_key(settings: Settings, name: UserArgument, holder: KeyOwnerArgument) ->
 
     The access key is written to USER-HOLDER.key.
     """
-    _add_key(settings, name, holder, f"{name}-{holder}.key", lambda _: None)
+    _add_key(settings, name, holder, f"{name}-{holder}.key")
 
 
 @key_app.command("remove")
@@ -364,12 +421,16 @@ def enable_copies(settings: Settings) -> None:
 
 
 def _add_key(
-    settings: Settings, user_name: str, key_owner: str, path: str, prepare_user: Callable[[MetadataStore], None]
+    settings: Settings,
+    user_name: str,
+    key_owner: str,
+    path: str,
+    create_user: Callable[[MetadataStore], None] | None = None,
 ) -> None:
     """Generate an access key, write it to a file, and register its public key.
 
-    The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if
-    the cluster rejects the request.
+    The file is written first, so that the cluster never accepts an access key whose secret is lost. After a failure,
+    the file is kept only if the cluster may have registered the access key.
     """
     from danube_raft.client.core.keyring import load_keys
     from danube_raft.errors import ConfigInvalid, Rejected
@@ -387,12 +448,25 @@ def _add_key(
         )
     secret = secrets.token_bytes(32)
     create_key_files({path: [UserKey(caller_key.port, secret) for caller_key in caller_keys]})
+    remedy = f"run {_format_command('key', 'add', user_name, key_owner)}"
+    was_key_sent = False
     try:
         with settings.store() as store:
-            prepare_user(store)
-            store.add_user_key(user_name, key_owner, public_key(secret))
-    except Rejected:
-        Path(path).unlink()
+            if create_user:
+                create_user(store)
+            with (
+                _remove_user_if_rejected(store, user_name, remedy) if create_user else nullcontext(),
+                _warn_if_uncertain(
+                    f"{f'user {user_name} was added, but ' if create_user else ''}the access key in {path} may not be "
+                    f"registered. If {_format_command('whoami', '--key-file', path)} rejects it, delete {path} and "
+                    f"{remedy}"
+                ),
+            ):
+                was_key_sent = True
+                store.add_user_key(user_name, key_owner, public_key(secret))
+    except BaseException as error:
+        if isinstance(error, Rejected) or not was_key_sent:
+            Path(path).unlink()
         raise
     owner_text = f"user {user_name}" if key_owner == user_name else f"user {user_name} for {key_owner}"
     print_line(

@@ -2,12 +2,16 @@
 line.
 """
 
+import errno
+from unittest.mock import Mock
+
 import pytest
 from fake_node import FakeNode
 from zmq.utils import z85
 
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import ClusterKey, UserKey
+from danube_raft_cli.commands import key as key_commands
 
 
 @pytest.fixture(autouse=True)
@@ -111,6 +115,19 @@ def test_key_admin_replaces_a_lost_admin_key(run, key_dir):
     assert all(map(is_admin_key_for, users, nodes))
     assert len(users) == len(nodes) == 2
     assert old_admin_key.secret != users[0].secret
+
+
+def test_key_new_on_a_full_disk_leaves_no_file(run, directory, monkeypatch):
+    monkeypatch.setattr(key_commands, "_fsync", Mock(side_effect=[None, OSError(errno.ENOSPC, "disk full")]))
+    assert run("key", "new").code == 1
+    assert not list(directory.iterdir())
+
+
+def test_key_admin_with_read_only_cluster_key_leaves_no_file(run, key_dir, monkeypatch):
+    (key_dir / "admin.key").unlink()
+    monkeypatch.setattr(key_commands, "rewrite_key_file", Mock(side_effect=OSError(errno.EROFS, "read-only")))
+    assert run("key", "admin", "cluster.key").code == 1
+    assert not (key_dir / "admin.key").exists()
 
 
 def test_user_add_without_access_key_is_rejected(run, directory):
