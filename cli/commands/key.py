@@ -67,11 +67,25 @@ def show(
 
     No secret is printed unless --zmq is given.
     """
-    if file is not None and not zmq and "danube-cluster:" in file.read_text(errors="replace"):
+    if file is not None and not zmq and _is_cluster_key_file(file):
         fields = _describe_cluster_key(file)
     else:
         fields = _describe_access_key(settings.key_file if file is None else file, zmq)
     show_fields(fields, settings.format())
+
+
+def _is_cluster_key_file(file: Path) -> bool:
+    """Whether a file has a cluster key, and not an access key. Raises ConfigInvalid if it has neither."""
+    from danube_raft.errors import ConfigInvalid
+    from danube_raft.wire.credentials import decode_key_file
+
+    # Without its NUL bytes, a file in an unsupported encoding still shows its type. The parser then names the cause.
+    text = decode_key_file(file.read_bytes()).replace("\0", "")
+    if "danube-cluster:" not in text and "danube-user:" not in text:
+        raise ConfigInvalid(
+            f"{file} is not in key file format: expected a line that starts with danube-cluster: or danube-user:"
+        )
+    return "danube-cluster:" in text
 
 
 def _describe_cluster_key(file: Path) -> dict[str, Any]:
@@ -242,19 +256,19 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
 
 
 def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey]) -> None:
-    """Replace the keys in a file, and keep its comments, owner and mode."""
-    from danube_raft.wire.credentials import encode_key_line
+    """Replace the keys in a file, and keep its comments, owner and mode. The result is in UTF-8."""
+    from danube_raft.wire.credentials import decode_key_file, encode_key_line
 
-    with path.open("r+") as file:
-        comments = [text for text in file.read().splitlines() if text.startswith("#")]
+    with path.open("r+b") as file:
+        comments = [text for text in decode_key_file(file.read()).splitlines() if text.startswith("#")]
         file.seek(0)
         # A single write keeps readers from seeing partial content.
-        file.write("\n".join([*comments, *map(encode_key_line, keys), ""]))
+        file.write("\n".join([*comments, *map(encode_key_line, keys), ""]).encode())
         file.truncate()
         _fsync(file)
 
 
-def _fsync(file: IO[str]) -> None:
+def _fsync(file: IO[Any]) -> None:
     """Fsync a key file before it is used, because it may be the only copy of the secret."""
     file.flush()
     os.fsync(file.fileno())

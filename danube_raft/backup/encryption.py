@@ -9,7 +9,6 @@ No message quotes a line of a key file, because a private key may have been pass
 
 from __future__ import annotations
 
-import codecs
 import os
 import sys
 import threading
@@ -23,6 +22,7 @@ from typing import IO, Any
 
 from danube_raft.backup.location import CHUNK_BYTES
 from danube_raft.errors import Corrupt, InvalidArgument
+from danube_raft.wire.credentials import decode_key_file
 
 MAX_KEY_FILE_BYTES = 1 << 20
 SIGNATURES = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
@@ -56,13 +56,10 @@ def _read_key_lines(path: Path | None, kind: str) -> list[tuple[str, str]]:
         raise InvalidArgument(f"the {kind} file {name} is larger than {MAX_KEY_FILE_BYTES} bytes")
     if data.startswith(SIGNATURES):
         raise InvalidArgument(f"the {kind} file {name} is encrypted: decrypt it with `age --decrypt` first")
-    # Windows PowerShell writes redirected output in UTF-16.
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
     lines = [
         (f"line {number} of {name}", text)
-        for number, line in enumerate(data.decode(encoding, "replace").splitlines(), 1)
-        # Concatenated files have a byte order mark in the middle.
-        if (text := line.replace("\ufeff", "").partition("#")[0].strip())
+        for number, line in enumerate(decode_key_file(data).splitlines(), 1)
+        if (text := line.partition("#")[0].strip())
     ]
     if not lines:
         raise InvalidArgument(f"the {kind} file {name} contains no key")

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import codecs
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -78,6 +79,13 @@ def encode_key_line(key: ClusterKey | UserKey) -> str:
     return _KEY_LINE_PREFIXES[type(key)] + base64.urlsafe_b64encode(key_bytes + crc32(key_bytes).to_bytes(4)).decode()
 
 
+def decode_key_file(data: bytes) -> str:
+    """Decode a key file: UTF-8, or UTF-16 with a byte order mark, in which Windows PowerShell redirects output."""
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    # Concatenated files have a byte order mark in the middle.
+    return data.decode(encoding, "replace").replace("\ufeff", "")
+
+
 def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
     """Parse the text of a key file. The active key comes first. `source` names it in errors. Raises ConfigInvalid."""
     # Some editors start a file with a byte order mark.
@@ -95,7 +103,7 @@ def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
         # Group access is allowed, because secrets mounted into a container are owned by root and a group.
         if path.stat().st_mode & 0o007:
             raise ConfigInvalid(f"key file {path} is accessible to all users: chmod 600 {path}")
-        text = path.read_text(errors="replace")
+        text = decode_key_file(path.read_bytes())
     except OSError as error:
         raise ConfigInvalid(f"cannot read key file {path}: {error.strerror or error}") from None
     return parse_keys(text, kind, str(path))
@@ -108,6 +116,8 @@ def _parse_line(line: str, kind: type[Key], source: str) -> Key:
             (key_type for key_type, type_prefix in _KEY_LINE_PREFIXES.items() if line.startswith(type_prefix)), None
         )
         if actual_key_type is None:
+            if "\0" in line:
+                raise ConfigInvalid(f"{source} is not in key file format: it contains NUL bytes; save it as UTF-8")
             raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
         key_type_description = "a cluster key" if actual_key_type is ClusterKey else "an access key"
         raise ConfigInvalid(f"{source} is {key_type_description}; {_WRONG_KEY_TYPE_HINTS[kind]}")

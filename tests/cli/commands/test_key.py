@@ -117,6 +117,27 @@ def test_key_admin_replaces_a_lost_admin_key(run, key_dir):
     assert old_admin_key.secret != users[0].secret
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_key_files_with_byte_order_mark_are_read_and_updated(run, key_dir, encoding):
+    (old,) = read_cluster_keys(key_dir)
+    for path in (key_dir / "admin.key", key_dir / "cluster.key"):
+        expected = run("key", "show", path.name).out
+        path.write_text(f"\ufeff# café\n{path.read_text()}", encoding, newline="\r\n")
+        result = run("key", "show", path.name)
+        assert (result.code, result.out) == (0, expected)
+    assert run("key", "next", "cluster.key").code == 0
+    assert read_cluster_keys(key_dir)[:-1] == (old,)
+    assert (key_dir / "cluster.key").read_bytes().startswith("# café\ndanube-cluster:".encode())
+
+
+def test_key_show_names_the_cause_of_an_unreadable_file(run, key_dir):
+    path = key_dir / "cluster.key"
+    path.write_text(path.read_text(), "utf-16-le")
+    assert "save it as UTF-8" in run("key", "show", path.name).err
+    path.write_text("secret")
+    assert "starts with danube-cluster: or danube-user:" in run("key", "show", path.name).err
+
+
 def test_key_new_on_a_full_disk_leaves_no_file(run, directory, monkeypatch):
     monkeypatch.setattr(key_commands, "_fsync", Mock(side_effect=[None, OSError(errno.ENOSPC, "disk full")]))
     assert run("key", "new").code == 1
