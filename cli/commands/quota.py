@@ -47,10 +47,11 @@ def set_quota(
     """Change the quota on all nodes.
 
     A quota below the size of the store discards nothing. Writes that need space then fail, while reads and deletes
-    continue. After raising the quota, run `danube-raft doctor` to check that it fits the memory of every node.
+    continue. A quota that does not fit in the memory of a voter is set with a warning.
     """
     from danube_raft.errors import DanubeRaftError
 
+    from ..diagnostics.memory import check_quota_fits_cluster
     from ..diagnostics.space import FULL_STORE_REMEDY, check_history_fits_quota
 
     quota_bytes = _parse_quota(size)
@@ -67,7 +68,9 @@ def set_quota(
             )
         # The quota has been changed, so a failure to give advice must not fail the command.
         with suppress(DanubeRaftError):
-            for finding in check_history_fits_quota([store.status()], quota_bytes):
+            status = store.status()
+            findings = check_history_fits_quota([status], quota_bytes) + check_quota_fits_cluster(status, quota_bytes)
+            for finding in findings:
                 warn(f"{finding.text}; {finding.advice}")
 
 

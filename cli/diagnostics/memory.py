@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from danube_raft.config import MIB
-from danube_raft.node.memory_budget import describe_oversized_quota
+from danube_raft.node.memory_budget import describe_oversized_quota, required_memory_bytes
+from danube_raft.wire.status import NodeStatus
 
 from ..output import format_bytes
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
@@ -26,6 +27,18 @@ def _check_quota_fits(survey: Survey) -> list[Finding]:
             text, advice = finding
             findings.append(Finding(WARNING, f"{node.name}: {text}", advice))
     return findings
+
+
+def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Finding]:
+    """Warn if the memory of a voter stops growth below `quota_bytes`. The status of any node names that voter."""
+    capacity_bytes = status.get("memory_capacity_bytes", quota_bytes)
+    if quota_bytes <= capacity_bytes:
+        return []
+    text = (
+        f"the quota does not fit in the memory of node {status['memory_node_id']}, so the cluster rejects growth at "
+        f"{format_bytes(capacity_bytes)}"
+    )
+    return [Finding(WARNING, text, f"give each node {required_memory_bytes(quota_bytes) // MIB} MiB of memory")]
 
 
 def _check_capacity(survey: Survey) -> list[Finding]:

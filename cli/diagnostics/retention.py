@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from danube_raft.node.memory_budget import largest_history_bytes
+from danube_raft.wire.status import NodeStatus
+
 from ..output import format_bytes
 from .finding import WARNING, Finding, findings_or_ok
 from .survey import Survey
+
+
+def _describe_remedy(status: NodeStatus) -> str:
+    limit_bytes = status.get("memory_limit_bytes")
+    if limit_bytes and status["history_max_bytes"] >= largest_history_bytes(limit_bytes):
+        return "its memory limit caps that setting: restart the node with more memory, or shorten the retention"
+    return "raise history_max_bytes within the quota, or shorten the retention"
 
 
 def check_history_retention(survey: Survey) -> list[Finding]:
@@ -21,7 +31,7 @@ def check_history_retention(survey: Survey) -> list[Finding]:
             WARNING,
             f"{node.name} has compacted history before its retention passed, because history_max_bytes is "
             f"{format_bytes(node.status['history_max_bytes'])}",
-            "raise history_max_bytes within the quota, or shorten the retention",
+            _describe_remedy(node.status),
         )
         for node in nodes
         if node.status.get("history_cut_short")

@@ -223,7 +223,8 @@ class Config:
     disk_stable_ms: int = setting(SUPERVISION, 300_000, low=0, high=86_400_000,
         doc="Period after a disk failure in which a second failure stops the node instead of restarting it.")
     stop_timeout_ms: int = setting(SUPERVISION, 2_000, low=100, high=60_000,
-        doc="Time that the processes of the node have to shut down gracefully before they are killed.")
+        doc="Time that the processes of the node have to shut down gracefully before they are killed. It grows in "
+            "proportion for a state above 2 GiB.")
     watch_progress_ms: int = setting(WATCHES, 10_000, low=100, high=600_000,
         doc="Interval between progress marks, which report the current revision to a watch.")
     watch_keep_alive_ms: int = setting(WATCHES, MIN_WATCH_IDLE_TIMEOUT_MS, low=MIN_WATCH_IDLE_TIMEOUT_MS,

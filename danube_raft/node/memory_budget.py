@@ -47,6 +47,11 @@ def largest_store_bytes(limit_bytes: int) -> int:
     return max(store_bytes // MIB, 1) * MIB
 
 
+def largest_history_bytes(limit_bytes: int) -> int:
+    """Return the highest `history_max_bytes` that takes effect under a memory limit."""
+    return largest_store_bytes(limit_bytes) // HISTORY_DIVISOR
+
+
 def required_memory_bytes(store_bytes: int) -> int:
     """Return a memory limit in which a store of this size fits."""
     return ceil(MEMORY_PER_STORE_BYTE * ceil(store_bytes / MIB)) * MIB + OVERHEAD_BYTES
@@ -67,7 +72,7 @@ def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:
         return config
     max_buffer_bytes = max(4 * MIB, limit.limit_bytes // BUFFER_DIVISOR)
     sizes = {name: min(getattr(config, name), max_buffer_bytes) for name in _BUFFER_SETTINGS}
-    max_history_bytes = largest_store_bytes(limit.limit_bytes) // HISTORY_DIVISOR
+    max_history_bytes = largest_history_bytes(limit.limit_bytes)
     return replace(config, history_max_bytes=min(config.history_max_bytes, max_history_bytes), **sizes)
 
 

@@ -21,9 +21,10 @@ or lets a full store accept writes again.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
-from danube_raft.config import NEVER
+from danube_raft.config import MIB, NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
@@ -42,6 +43,9 @@ HOUSEKEEPING_DELAY_MS = 100
 MEMORY_MARGIN_DIVISOR = 4
 MEMORY_CHECK_INTERVAL_MS = 1_000
 """The delay before history is compacted to free memory, so that a brief shortage does not discard it."""
+MEMORY_WARNING_INTERVAL_MS = 60_000
+
+log = logging.getLogger("danube_raft.kv_server")
 
 
 class Housekeeping(Service):
@@ -53,6 +57,7 @@ class Housekeeping(Service):
         self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
         self._memory = memory
         self._next_memory_check_at = NEVER
+        self._next_memory_warning_at = 0
         self._replica = replica
         self._write_service = write_service
         self._is_caught_up = is_caught_up
@@ -148,6 +153,13 @@ class Housekeeping(Service):
         if not history.events or history.reclaimable_bytes() <= worthwhile_bytes:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
+        if now >= self._next_memory_warning_at:
+            self._next_memory_warning_at = now + MEMORY_WARNING_INTERVAL_MS
+            log.warning(
+                "compacting the history regardless of its retention, because the store uses %d MiB of the %d MiB that "
+                "fit in memory: delete keys, or give the nodes more memory",
+                machine.state_bytes // MIB, capacity_bytes // MIB,
+            )  # fmt: skip
         # Each step drops at most the older half of the events.
         return history.next_compaction_step(history.events[len(history.events) // 2][MOD_REVISION])
 

@@ -102,7 +102,7 @@ class HistoryRetention:
             if not self.is_cut_short:
                 log.warning(
                     "the history exceeds history_max_bytes = %d, so it is compacted before its configured retention "
-                    "has passed: raise that limit, or shorten the retention",
+                    "has passed: shorten the retention, or raise that limit and the memory limit that caps it",
                     self._config.history_max_bytes,
                 )
             self._cut_revision = revision

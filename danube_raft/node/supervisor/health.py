@@ -9,6 +9,9 @@ the node's own client port, which requires a leader, a quorum and an up-to-date 
 when the node is probed, and `http_port.py` limits concurrent probes. The etcd port, if configured, must also be
 listening (`etcd_process.py`).
 
+A lack of memory stops growth on all nodes, but only the node that lacks it is not ready. Otherwise a load balancer
+would block the deletes that make room, and a rolling restart with more memory would stall after its first node.
+
 Both checks return human-readable reasons, such as a missing node, with advice. An empty list means success.
 """
 
@@ -62,6 +65,8 @@ def unready_reasons(view: NodeView, now: int, loopback_client: LoopbackClient) -
     )
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
+    if status.get("memory_node_id") != view.identity.node_id:
+        status["low_memory"] = False
     if reasons:
         reasons += missing_member_reasons(status)
     elif etcd_unready_reason := view.etcd_unready_reason:

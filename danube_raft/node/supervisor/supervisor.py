@@ -26,7 +26,7 @@ from typing import cast
 import zmq
 
 from danube_raft import errors
-from danube_raft.config import Config
+from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
@@ -414,7 +414,9 @@ class Supervisor:
 
     def _stop_children_in_order(self) -> None:
         """Stop the kv-server first, because it needs the other processes to finish requests and transfer leadership."""
-        deadline = monotonic_ms() + self._config.stop_timeout_ms
+        # The kernel's time to release the memory of an exiting process grows with that memory.
+        state_bytes = self._view.report(KV).get("state_bytes", 0)
+        deadline = monotonic_ms() + scale_snapshot_limit(self._config.stop_timeout_ms, state_bytes)
         for child in reversed(self._children):
             child.stop()
             try:

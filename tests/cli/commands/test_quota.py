@@ -47,6 +47,15 @@ def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
         assert store.quota()["quota_bytes"] == 8 << 30
 
 
+def test_quota_beyond_the_memory_is_set_with_a_warning(tmp_path, run):
+    with embedded_node(tmp_path / "data", threads=False, memory_limit_bytes=400 * MIB) as node:
+        result = run("quota", "set", "1GiB", "--endpoints", node.endpoint)
+        assert result.code == 0
+        assert "rejects growth at 40" in result.err
+        assert "give each node 2860 MiB of memory" in result.err
+        assert run("quota", "set", "40MiB", "--endpoints", node.endpoint).err == ""
+
+
 @pytest.mark.parametrize(
     ("size", "cause"),
     [("4", "is 4 bytes"), ("9GiB", "expected 1MiB to 8GiB"), ("4G", "ambiguous unit"), ("much", "expected a size")],

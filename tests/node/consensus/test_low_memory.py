@@ -69,7 +69,7 @@ def test_smallest_follower_limits_the_writes_of_every_node():
         assert cluster.call(node, "get", "/fill/0")[0] == 0
 
 
-def test_delete_makes_room_without_a_manual_compaction():
+def test_delete_makes_room_without_a_manual_compaction(caplog):
     cluster, leader, _, other_node = start_cluster()
     fill(cluster, leader)
     cluster.advance(5_000)
@@ -78,6 +78,7 @@ def test_delete_makes_room_without_a_manual_compaction():
     cluster.advance(3_000)
     assert [put(cluster, node, "/new") for node in cluster.running_nodes()] == [0, 0, 0]
     assert not any(node.kv_status()["low_memory"] for node in cluster.running_nodes())
+    assert caplog.text.count("compacting the history regardless of its retention") == 1
 
 
 def test_refill_after_many_deletes_is_not_rejected():

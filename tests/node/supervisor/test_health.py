@@ -187,6 +187,16 @@ def test_node_without_space_is_not_ready(healthy):
     assert "store is full" in store_full_reason
 
 
+def test_only_the_node_that_lacks_memory_is_not_ready(healthy):
+    node_id, report = healthy.view.identity.node_id, {"low_memory": True, "memory_capacity_bytes": 40 << 20}
+    healthy.processes[KV].report = {**report, "memory_node_id": node_id + 1}
+    assert healthy.reasons() == []
+    assert healthy.processes[KV].report["low_memory"], "the metrics must still show it"
+    healthy.processes[KV].report = {**report, "memory_node_id": node_id}
+    (reason,) = healthy.reasons()
+    assert "not enough memory" in reason
+
+
 # ---------------------------------------------------------------- the port
 
 

@@ -40,6 +40,20 @@ def test_spawn_failure_raises_without_hanging(tmp_path, monkeypatch):
             Supervisor(config, data_dir, (), NodeView()).run()
 
 
+@pytest.mark.parametrize(("state_gib", "timeout_s"), [(1, 2), (8, 8)])
+def test_stop_timeout_grows_with_a_state_above_2_gib(monkeypatch, state_gib, timeout_s):
+    monkeypatch.setattr(supervisor, "monotonic_ms", lambda: 0)
+    timeouts_s = []
+    instance = SimpleNamespace(
+        _config=Config(),
+        _view=SimpleNamespace(report=lambda _: {"state_bytes": state_gib << 30}),
+        _children=[SimpleNamespace(stop=lambda: None, process=SimpleNamespace(wait=timeouts_s.append))],
+        _kill_children=lambda: None,
+    )
+    Supervisor._stop_children_in_order(instance)
+    assert timeouts_s == [timeout_s]
+
+
 KILLED_REASON = "kv-server (pid 7) terminated: killed by SIGKILL"
 
 
