@@ -247,6 +247,7 @@ def _remove_user_if_rejected(
     except Rejected:
         try:
             # Credentials or roles that this command did not add belong to a concurrent command.
+            store.revision(consistency="linearizable")
             user = store.users(name).get(name, {})
             if not user.get("keys") and not user.get("roles") and user.get("has_password", False) == has_password:
                 store.remove_user(name)
@@ -480,4 +481,6 @@ def _list_users_as_admin(store: MetadataStore) -> dict[str, Any]:
 
     if not store.whoami()["admin"]:
         raise PermissionDenied("only admins may add and change users: use admin.key")
+    # A lagging node could omit a user, which `user add` would then overwrite or remove.
+    store.revision(consistency="linearizable")
     return store.users()

@@ -95,3 +95,10 @@ def test_uncertain_first_step_warns_and_leaves_no_key_file(run, admin, monkeypat
     result = run(*ADD_USER, *options)
     assert (result.code, "user app may have been added" in result.err) == (5, True)
     assert not Path("app.key").exists()
+
+
+def test_user_add_writes_nothing_without_a_current_user_list(run, admin, monkeypatch):
+    monkeypatch.setattr(MetadataStore, "revision", revision := Mock(side_effect=NoLeader))
+    assert run(*ADD_USER).code == 4
+    revision.assert_called_once_with(consistency="linearizable")
+    assert admin.users() == {}
