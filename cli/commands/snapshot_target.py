@@ -10,18 +10,19 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import typer
 
-from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, unfinished_name
+from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey
 from danube_raft.backup.location import BackupDirectory, Location
 from danube_raft.backup.s3 import S3Prefix, split_object_url
 from danube_raft.backup.transfer import read_snapshot_chunks, store_verified
 from danube_raft.config.values import is_url
+from danube_raft.errors import DanubeRaftError
 from danube_raft.storage.files import convert_os_errors, is_directory
 from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 
@@ -70,7 +71,19 @@ def save_to_target(
         ):
             checksum = store_verified(location, chunks, name, unfinished_name(meta.cluster_id, secrets.randbits(53)))
         address = target if is_file_or_stream else location.address(name)
+        if not recipients and _has_encrypted_backup(location):
+            warn(
+                f"{address} is not encrypted, although other backups in that location are: if that is a mistake, "
+                "delete the file, and pass --recipients-file"
+            )
         return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
+
+
+def _has_encrypted_backup(location: Location) -> bool:
+    # The backup is already saved, so a location that cannot be listed must not fail the command.
+    with suppress(DanubeRaftError):
+        return any(backup.is_encrypted for backup in find_backups(location.list_files(), time.time()))
+    return False
 
 
 def _open_backup_location(target: str) -> tuple[Location | None, str]:

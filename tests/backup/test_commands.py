@@ -181,6 +181,19 @@ def test_list_names_a_bounded_number_of_omitted_files(run, capfd, tmp_path):
     assert "only of these clusters: 7" in run("snapshot", "list", tmp_path, "--latest", "--cluster-id", 8, code=2)
 
 
+def test_plaintext_in_encrypted_series_prints_warnings(s3, capfd, endpoints, key_files, tmp_path):
+    (directory := tmp_path / "series").mkdir()
+    (directory / backup_name(1, 0, is_encrypted=True)).touch()
+    assert "is not encrypted, although" in run_for_stderr(capfd, "snapshot", "save", directory, *endpoints)
+    url = f"s3://{BUCKET}/series"
+    save = "snapshot", "save", url, *endpoints
+    assert "not encrypted" not in run_for_stderr(capfd, *save)
+    assert "--identity was not used" in run_for_stderr(capfd, "snapshot", "status", url, "--identity", key_files[1])
+    assert "not encrypted" not in run_for_stderr(capfd, *save, "--recipients-file", key_files[0])
+    for _ in range(2):
+        assert "is not encrypted, although" in run_for_stderr(capfd, *save)
+
+
 def test_decrypted_snapshot_has_no_name_on_disk(key_files, tmp_path, monkeypatch):
     path = save_snapshot(tmp_path)
     (tmp_path / "encrypted").write_bytes(encrypt_file(path, key_files[0]))
