@@ -9,6 +9,7 @@ revision or ID of the old cluster for one of the new cluster:
 - Counters and the next lease ID advance by 2^32, so no ID is allocated twice. This changes each counter's record, which
   therefore gets the new revision. A counter that would exceed the maximum ID is exhausted.
 - Cluster time continues from this state, so every lease keeps the remaining TTL that it had then.
+- The backup lease is dropped. A scheduled backup contains it, and it would delay the new cluster's first backup.
 - Sessions are preserved for deduplication. The retry of a write that this state contains gets the original result. A
   write that came after this state is applied by the new cluster as a new write.
 - Per-node state, such as batch origins and alarms, is dropped, because proposals of the old nodes can never reach the
@@ -31,7 +32,7 @@ from danube_raft.kv.record import Record
 from danube_raft.kv.reserved import is_feature_level_pinned
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_INTEGER
 
 REVISION_AND_ID_INCREMENT: Final = 1 << 32
 """How far revisions and IDs advance. To get that far beyond this state, the old cluster would need 10,000 changes per
@@ -56,6 +57,10 @@ def relocate(machine: Machine, configuration: bytes) -> None:
             records[key] = _advance_id_counter(records[key], revision)
     machine.history = History.restore(revision, revision, records, {}, [])
     machine.leases.next_id = next_lease_id
+    backup_lease = machine.leases.get(BACKUP_LEASE_ID)
+    # A lease with this ID that has keys or an owner is in use by a client.
+    if backup_lease is not None and not backup_lease.keys and not backup_lease.owner:
+        machine.leases.drop(backup_lease)
     if not is_feature_level_pinned(machine.history, machine.feature_level):
         machine.upgrade_feature_level(limits.FEATURE_LEVEL)
     machine.configuration = configuration

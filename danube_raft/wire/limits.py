@@ -13,6 +13,8 @@ MAX_LEASE_ID = 2**64 - 1
 """The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""
 FIRST_NEGATIVE_LEASE_ID = 2**63
 """The first of the lease IDs that are negative for etcd's clients."""
+BACKUP_LEASE_ID = MAX_INTEGER
+"""The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
 MAX_KEY_BYTES = 4_096
 MAX_RANGE_BOUND_BYTES = MAX_KEY_BYTES + 1
 """The longest start or end of a range. The successor of a key is that key followed by a zero byte."""

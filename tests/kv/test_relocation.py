@@ -15,7 +15,8 @@ from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import KIND_BATCH, Entry
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.key_operations import PutOp
+from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_INTEGER
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE, VERSION
 
 NEW_CONFIGURATION = b"the new configuration"
@@ -187,3 +188,15 @@ def test_log_of_restored_cluster_continues_after_last_backed_up_entry():
     relocate(after, NEW_CONFIGURATION)
     assert after.apply(Entry(11, 2, KIND_BATCH, machine.cluster_ms, 1, (1, 1, 1), pack_batch(()))) == []
     assert all(record[KEY] == key for key, record in after.history.records.items())
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_relocation_drops_backup_lease_unless_it_has_keys(has_key):
+    store = Driver()
+    store.execute("lease_grant", 60_000, BACKUP_LEASE_ID)
+    (other_id,) = store.execute("lease_grant", 60_000)
+    if has_key:
+        store.execute("put", *PutOp(key="/a", value=b"", lease=BACKUP_LEASE_ID).to_wire())
+    new_store = relocated_store(store)
+    expected_ids = [other_id, BACKUP_LEASE_ID] if has_key else [other_id]
+    assert [lease.id for lease in new_store.twin.leases.all()] == expected_ids

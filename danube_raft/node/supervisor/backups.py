@@ -36,11 +36,9 @@ from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.status import BackupStatus
 
-BACKUP_LEASE_ID = MAX_INTEGER
-"""The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
 REQUEST_TIMEOUT_MS = 5_000
