@@ -20,7 +20,19 @@ def check_backups(survey: Survey) -> list[Finding]:
                 (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
             )
         if diagnostics["backup_error"]:
-            findings.append(Finding(WARNING, f"the backup on {node.name} failed: {diagnostics['backup_error']}"))
+            last_success = (
+                f"the last successful backup is {format_duration(age_ms)} old"
+                if diagnostics["backup_at_ms"]
+                else "the node has found no earlier backup since it started"
+            )
+            findings.append(
+                Finding(
+                    WARNING,
+                    f"the backup on {node.name} failed: {diagnostics['backup_error']}; {last_success}",
+                    "check that backup_dir is reachable and writable from that node, which retries automatically; "
+                    "in the meantime, take backups elsewhere with `danube-raft snapshot save`",
+                )
+            )
         elif diagnostics["backup_at_ms"] and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
             findings.append(
                 Finding(

@@ -416,3 +416,18 @@ def test_doctor_reports_unequal_or_unmet_history_retention(healthy_survey):
     assert "raise history_max_bytes" in finding.step
     leader.status.update(memory_limit_bytes=400 << 20, memory_limit_source="cgroup", history_max_bytes=20 << 20)
     assert any("its memory limit caps that setting" in each.step for each in problems_and_warnings(healthy_survey))
+
+
+
+
+@pytest.mark.parametrize(
+    ("backup_at_ms", "expected_text"), [(1_000, "last successful backup is 5 s old"), (0, "found no earlier backup")]
+)
+def test_failed_backup_has_advice_and_age_of_last_success(healthy_survey, backup_at_ms, expected_text):
+    diagnostics = healthy_survey.nodes[0].diagnostics
+    diagnostics |= {"backup_ms": 1_000, "backup_at_ms": backup_at_ms, "backup_bytes": 9, "wall_ms": 6_000}
+    diagnostics["backup_error"] = "Connection refused"
+    (finding,) = checks.check_backups(healthy_survey)
+    assert "failed: Connection refused" in finding.text
+    assert expected_text in finding.text
+    assert "check that backup_dir is reachable" in finding.advice
