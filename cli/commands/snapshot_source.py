@@ -74,8 +74,10 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
     Errors of the block name the source instead of that path. Raises typer.BadParameter if the source does not exist,
     S3Failed, and the errors of `encryption.decrypt` and `archive.extract`.
     """
+    import hashlib
+
     from danube_raft.backup import encryption
-    from danube_raft.errors import DanubeRaftError
+    from danube_raft.errors import DanubeRaftError, InvalidArgument
     from danube_raft.offline import archive
 
     if source == identity_file == STDIN:
@@ -91,6 +93,12 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
             file = cleanup.enter_context(path.open("rb"))
         elif identities:
             warn(f"{name} is not encrypted, so --identity was not used")
+        elif file.peek().startswith(encryption.SIGNATURES):
+            raise InvalidArgument(
+                f"cannot read {name}: it is encrypted with age; pass its private key with --identity FILE. The "
+                f"encrypted file has {path.stat().st_size} bytes and the SHA-256 "
+                f"{hashlib.file_digest(file, 'sha256').hexdigest()}"
+            )
         if (chunks := archive.extract(file, name, content or archive.SNAPSHOT_CONTENT)) is not None:
             path = _stage(chunks, "decompress", name, cleanup)
         try:

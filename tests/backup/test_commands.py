@@ -4,6 +4,7 @@ import gzip
 import json
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -192,6 +193,19 @@ def test_plaintext_in_encrypted_series_prints_warnings(s3, capfd, endpoints, key
     assert "not encrypted" not in run_for_stderr(capfd, *save, "--recipients-file", key_files[0])
     for _ in range(2):
         assert "is not encrypted, although" in run_for_stderr(capfd, *save)
+
+
+def test_checksum_without_identity_matches_guide_download(s3, run, key_files, tmp_path):
+    name, data = backup_name(1, 0, is_encrypted=True), encrypt_file(save_snapshot(tmp_path), key_files[0])
+    s3.client().put(f"download/{name}", data)
+    error = run("snapshot", "status", f"s3://{BUCKET}/download", code=2)
+    assert f"has {len(data)} bytes and the SHA-256 {sha256(data).hexdigest()}" in error
+    guide = (Path(__file__).parents[2] / "docs/guides/backup.md").read_text()
+    block = guide.partition("### Download a backup")[2].split("```")[1].partition("\n")[2]
+    script = block.replace("my-bucket/danube-raft", f"{BUCKET}/download")
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, check=True, timeout=120)
+    assert (tmp_path / name).read_bytes() == data
 
 
 def test_decrypted_snapshot_has_no_name_on_disk(key_files, tmp_path, monkeypatch):
