@@ -93,6 +93,8 @@ def _open_backup_location(target: str) -> tuple[Location | None, str]:
         location = S3Prefix(url)
         location.list_files()
         return location, name
+    if target.lower().startswith("s3:"):
+        raise typer.BadParameter("expected a URL of the form s3://BUCKET/PREFIX; for a local file, prepend ./")
     path = Path(target)
     with convert_os_errors(path, "write to"):
         if path == STDIO_PATH or not is_directory(path):

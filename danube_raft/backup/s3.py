@@ -40,7 +40,7 @@ _REMEDY_BY_CODE = {
     "SignatureDoesNotMatch": _CHECK_CREDENTIALS,
     "InvalidAccessKeyId": _CHECK_CREDENTIALS,
     "AccessDenied": "check the credentials and their permissions",
-    "NoSuchBucket": "create the bucket",
+    "NoSuchBucket": "check the bucket name and AWS_ENDPOINT_URL",
     "AuthorizationHeaderMalformed": "check AWS_REGION",
     "RequestTimeTooSkewed": "check this host's clock",
 }

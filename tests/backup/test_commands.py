@@ -208,6 +208,13 @@ def test_checksum_without_identity_matches_guide_download(s3, run, key_files, tm
     assert (tmp_path / name).read_bytes() == data
 
 
+@pytest.mark.parametrize("target", ["S3:/bucket/prefix", "s3:bucket"])
+def test_save_rejects_mistyped_url(run, endpoints, tmp_path, monkeypatch, target):
+    monkeypatch.chdir(tmp_path)
+    assert "s3://BUCKET/PREFIX" in run("snapshot", "save", target, *endpoints, code=2)
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_decrypted_snapshot_has_no_name_on_disk(key_files, tmp_path, monkeypatch):
     path = save_snapshot(tmp_path)
     (tmp_path / "encrypted").write_bytes(encrypt_file(path, key_files[0]))

@@ -135,7 +135,7 @@ def test_object_replaced_during_download_is_detected(s3):
     [
         ({"AWS_SECRET_ACCESS_KEY": "wrong-secret"}, BUCKET, "SignatureDoesNotMatch.*check AWS_ACCESS_KEY_ID"),
         ({"AWS_ACCESS_KEY_ID": "wrong-id"}, BUCKET, "InvalidAccessKeyId"),
-        ({}, "missing", "NoSuchBucket.*create the bucket"),
+        ({}, "missing", "NoSuchBucket.*check the bucket name"),
     ],
 )
 def test_rejected_request_names_cause_but_no_secret(s3, monkeypatch, variables, bucket, cause):

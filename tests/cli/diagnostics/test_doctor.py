@@ -418,8 +418,6 @@ def test_doctor_reports_unequal_or_unmet_history_retention(healthy_survey):
     assert any("its memory limit caps that setting" in each.step for each in problems_and_warnings(healthy_survey))
 
 
-
-
 @pytest.mark.parametrize(
     ("backup_at_ms", "expected_text"), [(1_000, "last successful backup is 5 s old"), (0, "found no earlier backup")]
 )

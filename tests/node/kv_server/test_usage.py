@@ -12,8 +12,8 @@ from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
 from danube_raft.node.kv_server.admin import USAGE_IDLE_TIMEOUT_MS
-from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.client import pack_request
+from danube_raft.wire.limits import BACKUP_LEASE_ID
 
 
 def etcd_envelope(name):
