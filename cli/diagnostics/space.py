@@ -72,7 +72,8 @@ def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
         remedy = (
             f"finish the upgrade: the setting takes effect at feature level {required_level}"
             if node.status["feature_level"] < required_level
-            else f"change the setting, or apply it with `danube-raft quota set {configured_bytes}`"
+            else f"set `quota_bytes: {quota_bytes}` in the node's configuration, or remove the setting. To change the "
+            "cluster's quota instead, use `danube-raft quota set`"
         )
         findings.append(Finding(WARNING, text, remedy))
     return findings

@@ -89,8 +89,9 @@ class QuotaService(Service):
         elif machine.stored_quota_bytes:
             log.warning(
                 "the setting quota_bytes (%d) has no effect, because the cluster has stored a quota of %d bytes; "
-                "change the quota with `danube-raft quota set`, or update the setting",
-                self._configured_quota_bytes, machine.quota_bytes,
+                "set `quota_bytes: %d` in the node's configuration, or remove the setting. To change the cluster's "
+                "quota instead, use `danube-raft quota set`",
+                self._configured_quota_bytes, machine.quota_bytes, machine.quota_bytes,
             )  # fmt: skip
         else:
             log.warning(

@@ -31,6 +31,7 @@ def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
             store.put("/more", 1)
         survey = Surveyor(store, node.endpoint).collect()
         assert f"has quota_bytes = {256 * MIB}, but the cluster's quota is {MIB}" in check_storage_quota(survey)[0].text
+        assert check_storage_quota(survey)[0].advice.startswith(f"set `quota_bytes: {MIB}` in the node's")
         assert "the store uses 1.9 MiB of 1.0 MiB" in format_load(collect_load(store, survey), 1)
         assert run("snapshot", "save", backup, *endpoint).code == 0
         store.delete_prefix("/k")

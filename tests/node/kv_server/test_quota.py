@@ -88,6 +88,7 @@ def test_differing_setting_warns_once_for_each_stored_quota(tmp_path, caplog):
         node.commit_proposals()
         assert (node.machine.quota_bytes, len(quota_warnings(caplog))) == (quota_bytes, warning_count)
     assert f"quota_bytes ({5 * MIB}) has no effect" in quota_warnings(caplog)[0]
+    assert f"; set `quota_bytes: {7 * MIB}` in the node's configuration, or remove" in quota_warnings(caplog)[0]
 
 
 def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
