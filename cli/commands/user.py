@@ -450,7 +450,7 @@ def _add_key(
     secret = secrets.token_bytes(32)
     create_key_files({path: [UserKey(caller_key.port, secret) for caller_key in caller_keys]})
     remedy = f"run {_format_command('key', 'add', user_name, key_owner)}"
-    was_key_sent = False
+    may_be_registered = False
     try:
         with settings.store() as store:
             if create_user:
@@ -463,12 +463,14 @@ def _add_key(
                     f"{remedy}"
                 ),
             ):
-                was_key_sent = True
+                may_be_registered = True
                 store.add_user_key(user_name, key_owner, public_key(secret))
-    except BaseException as error:
-        if isinstance(error, Rejected) or not was_key_sent:
-            Path(path).unlink()
+    except Rejected:
+        may_be_registered = False
         raise
+    finally:
+        if not may_be_registered:
+            Path(path).unlink()
     owner_text = f"user {user_name}" if key_owner == user_name else f"user {user_name} for {key_owner}"
     print_line(
         f"{path} is the key of {owner_text}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"
