@@ -4,8 +4,8 @@
   that the advertised client address does not work from here.
 - A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node
   is stopped.
-- No survey can show that a node is lost permanently, so none of these checks advises the removal of a member.
-  Only a quorum loss mentions `node recover`, last, and on the condition that the voters are permanently lost.
+- No survey can show that a node is lost permanently, so none of these checks advises `node recover` or the
+  removal of a member.
 """
 
 from __future__ import annotations
@@ -30,10 +30,7 @@ FSYNC_STUCK_MS = 5_000
 _READINESS_HINT = "its log and /ready show what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
 _SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
-_PERMANENT_LOSS_ADVICE = (
-    "Only if a majority is permanently lost, save a surviving node's data with `danube-raft snapshot save FILE "
-    "--consistency stale`, then use `danube-raft node recover` as in docs/guides/recover.md"
-)
+_SNAPSHOT_ADVICE = "To save the data of a running node, use `danube-raft snapshot save FILE --consistency stale`"
 _PROBE_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
@@ -183,7 +180,7 @@ def _diagnose_quorum_loss(
     """
     advice = (
         "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
-        f"automatically. {_SEED_ADVICE}. {_PERMANENT_LOSS_ADVICE}"
+        f"automatically. {_SEED_ADVICE}. {_SNAPSHOT_ADVICE}"
     )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)

@@ -265,10 +265,9 @@ def make_unresponsive(node, probe_result=CONNECTION_REFUSED, raft_port="", reach
     node.member["reachable"] = reachable
 
 
-def assert_no_destructive_advice(survey, conditional_advice=""):
+def assert_no_destructive_advice(survey):
     for finding in checks.run_checks(survey):
-        step = finding.step.removesuffix(conditional_advice) if finding.check == "majority" else finding.step
-        assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {step}"), finding
+        assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {finding.step}"), finding
 
 
 @pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED])
@@ -302,9 +301,8 @@ def test_doctor_lists_quorum_loss_first_and_confirms_it_only_if_voters_are_down(
     first_finding = problems_and_warnings(healthy_survey)[0]
     assert (first_finding.check, first_finding.level) == ("majority", "problem")
     assert first_finding.text.endswith(expected_suffix)
-    last_sentence = first_finding.step.rpartition(". ")[2]
-    assert re.match(r"Only if a majority is permanently lost, .*--consistency stale.*node recover", last_sentence)
-    assert_no_destructive_advice(healthy_survey, last_sentence)
+    assert "--consistency stale" in first_finding.step
+    assert_no_destructive_advice(healthy_survey)
 
 
 def test_quorum_loss_is_not_reported_if_a_follower_still_has_a_leader(healthy_survey):
