@@ -86,7 +86,7 @@ def test_mutants_are_distinct_and_have_unique_numbers():
     mutants = [load(path) for path in mutant_files()]
     assert len(mutants) >= MIN_MUTANTS
     for mutant in mutants:
-        assert re.match(r"\d\d[b-z]?-[a-z0-9-]+$", mutant.name), mutant.name
+        assert re.match(r"\d{2,3}[b-z]?-[a-z0-9-]+$", mutant.name), mutant.name
     numbers = [mutant.name.split("-")[0] for mutant in mutants]
     assert len(set(numbers)) == len(numbers), "two mutants have the same number"
     assert len({mutant.changes for mutant in mutants}) == len(mutants)
