@@ -34,6 +34,7 @@ from danube_raft.errors import (
     StaleSerial,
     Timeout,
 )
+from danube_raft.kv import limits
 from danube_raft.kv.digests import Report
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import LeaseState
@@ -119,7 +120,8 @@ class Machine(ReplicatedState):
                 if (boot_epoch, batch_sequence_number) <= self.origins.get(node, (0, 0)):
                     return None
                 self.origins[node] = (boot_epoch, batch_sequence_number)
-            self._is_store_full = self.is_full
+            # This is `is_full`, inlined to save two calls per entry.
+            self._is_store_full = self.state_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
             return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
