@@ -10,6 +10,7 @@ import threading
 import time
 from collections import Counter
 
+import psutil
 import pytest
 import zmq
 from ports import free_ports
@@ -619,6 +620,9 @@ def test_deliberately_closed_link_is_not_reported_as_down(context):
     links = PeerLinks(context, Counter())
     connect(links, (7, address_1))
     connect(links, (7, address_2))
+    # ZeroMQ closes a socket in the background, and would report a connection that the port closes first.
+    old_port = int(address_1.rpartition(":")[2])
+    until(lambda: not any(each.raddr and each.raddr.port == old_port for each in psutil.Process().net_connections()))
     ports[0].close()
     assert not links.socket.poll(100)
     links.close()
