@@ -212,6 +212,7 @@ class ForkedJob:
     def __init__(self, name: bytes, job_function: Callable[[SnapshotEncoder], JobSteps]) -> None:
         self.pid = 0
         self._outcome: Outcome | None = None
+        self._was_aborted = False
         self._to_child_fd: int | None = None
         self._from_child_fd: int | None = None
         parent_pid = os.getpid()
@@ -255,24 +256,25 @@ class ForkedJob:
         self._close_pipes()
         self.pid = 0
         exit_code = os.waitstatus_to_exitcode(status)
-        reason = data.decode(errors="replace") or _describe_exit(exit_code)
+        reason = data.decode(errors="replace") or self._describe_exit(exit_code)
         self._outcome = JobFailure(reason) if exit_code else data
         return self._outcome
 
     def kill(self) -> None:
         if self.pid:
+            self._was_aborted = True
             os.kill(self.pid, signal.SIGKILL)
+
+    def _describe_exit(self, exit_code: int) -> str:
+        was_killed_externally = exit_code == -signal.SIGKILL and not self._was_aborted
+        hint = " (SIGKILL), probably because the node is out of memory" if was_killed_externally else ""
+        return f"the child process exited with status {exit_code}{hint}"
 
     def _close_pipes(self) -> None:
         for fd in (self._to_child_fd, self._from_child_fd):
             if fd is not None:
                 os.close(fd)
         self._to_child_fd = self._from_child_fd = None
-
-
-def _describe_exit(exit_code: int) -> str:
-    hint = " (SIGKILL), probably because the node is out of memory" if exit_code == -signal.SIGKILL else ""
-    return f"the child process exited with status {exit_code}{hint}"
 
 
 def _describe_error(error: BaseException) -> str:

@@ -321,6 +321,12 @@ def test_digest_captures_state_at_fork():
     assert job.pid == 0
 
 
+def test_externally_killed_job_suggests_lack_of_memory():
+    job = ForkedJob(DIGEST_PROCESS_NAME, partial(hash_state, populated_machine()))
+    psutil.Process(job.pid).kill()
+    assert await_outcome(job).reason.endswith("probably because the node is out of memory")
+
+
 def test_forked_digest_job_sets_process_name_and_can_be_killed(monkeypatch):
     monkeypatch.setattr(forked_job, "encode", lambda _: iter(lambda: b"more", b""))
     job = ForkedJob(DIGEST_PROCESS_NAME, partial(hash_state, populated_machine()))
