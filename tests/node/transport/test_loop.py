@@ -622,7 +622,8 @@ def test_deliberately_closed_link_is_not_reported_as_down(context):
     connect(links, (7, address_2))
     # ZeroMQ closes a socket in the background, and would report a connection that the port closes first.
     old_port = int(address_1.rpartition(":")[2])
-    until(lambda: not any(each.raddr and each.raddr.port == old_port for each in psutil.Process().net_connections()))
+    list_connections = psutil.Process().net_connections
+    until(lambda: all(old_port not in each.raddr for each in list_connections()), "the old link is closed")
     ports[0].close()
     assert not links.socket.poll(100)
     links.close()
