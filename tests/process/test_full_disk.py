@@ -118,7 +118,8 @@ def test_node_starts_read_only_on_full_disk(small_disk, tmp_path):
         store.put("/k", 1)
         node.stop()
     fill_disk(small_disk)
-    with node, node.store() as store:
+    # A request may have to wait for a restart of the core processes.
+    with node, node.store(timeout_ms=int(WAIT_S * 1_000)) as store:
         assert until(lambda: store.get("/k", consistency="stale"), "a read").value == 1
         assert store.status()["read_only"] is True
         assert not (node.data_dir / "ballast").exists()
