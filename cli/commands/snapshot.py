@@ -107,7 +107,7 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
             ):
                 return endpoint, save(store, file, wait_ms, progress, consistency)
         except (NoConnection, NoLeader, NoSpace, Timeout) as error:
-            # The error of a node that responded explains more than that of a node that is down.
+            # Prefer the error of a node that responded, because a connection error explains less.
             if node_error is None or not isinstance(error, NoConnection):
                 node_error = error
             if next_endpoint is None:
