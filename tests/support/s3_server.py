@@ -16,6 +16,7 @@ from ports import free_ports
 from real_node import START_S, WAIT_S, run_command, until
 
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "backup-tools" / "bin"
+SERVICES = ("master", "volume", "filer")
 BUCKET, ACCESS_KEY_ID, SECRET = "backups", "TESTACCESSKEYID", "test-secret-f3a9c1"
 LIMITED_ACCESS_KEY_ID = "TESTLIMITEDKEYID"
 """With `SECRET`, it may list the bucket and read below the prefix `limited`."""
@@ -33,9 +34,9 @@ class S3Server:
 
     def __init__(self, directory):
         self._weed, self._directory = find_tool("weed"), directory
-        services = [f"{service}.port{kind}" for service in ("master", "volume", "filer") for kind in ("", ".grpc")]
-        *ports, self._port, self._grpc_port = free_ports(len(services) + 2)
-        self._ports = dict(zip(services, ports, strict=True))
+        options = [f"{service}.port{kind}" for service in SERVICES for kind in ("", ".grpc")]
+        *ports, self._port, self._grpc_port = free_ports(len(options) + 2)
+        self._ports = dict(zip(options, ports, strict=True))
         self._storage = self._gateway = None
         self.endpoint = f"http://127.0.0.1:{self._port}"
         self.environment = {
@@ -77,7 +78,8 @@ class S3Server:
 
     def _spawn(self, *arguments):
         with (self._directory / "weed.log").open("ab") as log:
-            return subprocess.Popen([self._weed, *arguments], cwd=self._directory, stdout=log, stderr=log)
+            command = [self._weed, "-logtostderr", *arguments]
+            return subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
 
     def ensure_gateway(self):
         """Start the S3 gateway unless it is running."""
@@ -128,3 +130,6 @@ class S3Server:
         for process in filter(None, (self._gateway, self._storage)):
             process.kill()
             process.wait(WAIT_S)
+        # SeaweedFS has no option for the paths of these sockets.
+        for service in SERVICES:
+            Path(f"/tmp/seaweedfs-{service}-grpc-{self._ports[f'{service}.port.grpc']}.sock").unlink(missing_ok=True)
