@@ -24,7 +24,7 @@ NAME, TEMPORARY_NAME = backup_name(7, 0), "danube-raft-7-node-1.tmp"
 CHUNKS = [random.Random(number).randbytes(1 << 20) for number in range(11)]
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def _no_retries(monkeypatch):
     monkeypatch.setattr(s3_module, "MAX_RETRIES", 0)
 
@@ -94,6 +94,7 @@ def test_interrupted_multipart_upload_is_aborted(s3):
     assert s3.names("interrupted") == []
 
 
+@pytest.mark.usefixtures("_no_retries")
 def test_server_killed_during_upload_leaves_no_object(s3):
     def chunks_with_kill():
         yield from CHUNKS * 2
@@ -153,6 +154,7 @@ def test_credentials_with_line_ends_and_quotes_work(s3, monkeypatch):
     assert S3Prefix(f"s3://{BUCKET}/empty").list_files() == []
 
 
+@pytest.mark.usefixtures("_no_retries")
 def test_missing_credentials_name_the_variables(s3, monkeypatch):
     requested_paths = []
 
@@ -171,6 +173,7 @@ def test_missing_credentials_name_the_variables(s3, monkeypatch):
     assert requested_paths == ["/latest/api/token"]
 
 
+@pytest.mark.usefixtures("_no_retries")
 def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
     class EmptyBucket(BaseHTTPRequestHandler):
         def do_GET(self):

@@ -121,6 +121,8 @@ class S3Server:
         )  # fmt: skip
         try:
             self.ensure_gateway()
+            # The first write creates a volume. SeaweedFS then delays or fails writes until 15 s after its start.
+            until(self._is_writable, "the S3 server to accept a second write", START_S)
         except BaseException:
             self.__exit__()
             raise
