@@ -1,6 +1,7 @@
 """Setup for all tests: default signal handling for child processes, and no use of the developer's access key."""
 
 import asyncio
+import gc
 import inspect
 import os
 import signal
@@ -39,6 +40,15 @@ def pytest_pyfunc_call(pyfuncitem):
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
     asyncio.run(asyncio.wait_for(pyfuncitem.obj(**arguments), COROUTINE_TIMEOUT_S))
     return True
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_heap():
+    """Exclude pytest's objects from garbage collection. Scanning them stops all threads for longer than the timeouts
+    of some tests.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -98,18 +98,7 @@ def was_renewed(store, lease, remaining_ms_samples):
     return remaining_ms_samples[-1] > remaining_ms_samples[-2]
 
 
-@pytest.fixture
-def frozen_gc():
-    """Exclude the objects of earlier tests from garbage collection.
-
-    A collection stops all threads. On a busy machine, scanning the whole heap of pytest can outlast a lease.
-    """
-    gc.freeze()
-    yield
-    gc.unfreeze()
-
-
-def test_unreferenced_locks_leases_and_callbacks_stay_active(danube_node, frozen_gc):
+def test_unreferenced_locks_leases_and_callbacks_stay_active(danube_node):
     events = []
     states = []
     with MetadataStore(danube_node.endpoint) as store:
@@ -138,7 +127,7 @@ def wait_for_exit(threads):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_unreferenced_client_stops_its_background_thread(danube_node, frozen_gc):
+def test_unreferenced_client_stops_its_background_thread(danube_node):
     descriptors, existing_threads = count_descriptors(), background_threads()
     store = MetadataStore(danube_node.endpoint)
     with store.lock("/locks/a"), store.mirror("/a", on_change=len):
@@ -152,7 +141,7 @@ def test_unreferenced_client_stops_its_background_thread(danube_node, frozen_gc)
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_open_lock_and_mirror_outlive_their_unreferenced_client(danube_node, danube_store, frozen_gc):
+def test_open_lock_and_mirror_outlive_their_unreferenced_client(danube_node, danube_store):
     events, existing_threads = [], background_threads()
 
     def open_and_drop(create):
