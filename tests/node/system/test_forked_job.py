@@ -90,12 +90,15 @@ def waiting_job(files):
 
 
 def await_child_setup(job):
-    """The child, once it has finished its setup and is waiting."""
+    """The child, once it has finished its setup. Only the wait for its input puts it to sleep."""
     child = psutil.Process(job.pid)
-    until(
-        lambda: child.name() == "dr-snapshot" and child.nice() == min(psutil.Process().nice() + forked_job.NICENESS, 19)
-    )
+    until(lambda: child.name() == "dr-snapshot" and is_oom_victim(child) and child.status() == psutil.STATUS_SLEEPING)
+    assert child.nice() == min(psutil.Process().nice() + forked_job.NICENESS, 19)
     return child
+
+
+def is_oom_victim(process):
+    return Path(f"/proc/{process.pid}/oom_score_adj").read_text() == "1000\n"
 
 
 def test_snapshot_captures_state_at_fork(files):
