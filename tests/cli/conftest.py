@@ -45,20 +45,13 @@ def node():
         yield node
 
 
-@pytest.fixture(scope="session")
-def live_node(tmp_path_factory):
-    """A real node that all tests share. Each test uses its own keys."""
-    with embedded_node(tmp_path_factory.mktemp("live") / "data") as node:
-        yield node
-
-
 @pytest.fixture(scope="module")
-def isolated_node(tmp_path_factory):
-    """A real node for one module whose tests count revisions.
+def live_node(tmp_path_factory):
+    """A real node that the tests of one module share. Each test uses its own keys.
 
-    On the shared node, the leases of other tests expire at any time.
+    It stops with the module, because its threads would disturb later tests that count descriptors or system calls.
     """
-    with embedded_node(tmp_path_factory.mktemp("undisturbed") / "data") as node:
+    with embedded_node(tmp_path_factory.mktemp("live") / "data") as node:
         yield node
 
 

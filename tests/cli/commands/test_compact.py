@@ -1,14 +1,7 @@
 """`compact` discards old revisions, keeps the keys, and does not block any node for long."""
 
-import pytest
-
 from danube_raft import MetadataStore
 from danube_raft_cli.commands import compact
-
-
-@pytest.fixture
-def live_node(isolated_node):
-    return isolated_node
 
 
 def test_compact_drops_old_revisions_and_keeps_current_values(live_node, run_live, monkeypatch):

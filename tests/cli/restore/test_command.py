@@ -25,11 +25,6 @@ from danube_raft_cli.restore.checkpoint import Checkpoint
 PREFIX_NUMBERS = count()
 
 
-@pytest.fixture
-def live_node(isolated_node):
-    return isolated_node
-
-
 @pytest.fixture(autouse=True)
 def checkpoints(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -29,11 +29,6 @@ TTL = -1
 
 
 @pytest.fixture
-def live_node(isolated_node):
-    return isolated_node
-
-
-@pytest.fixture
 def store(live_node):
     with MetadataStore(live_node.endpoint, raw=True) as store:
         yield store
