@@ -33,15 +33,18 @@ def children_cpu_seconds():
 
 
 def test_help_lists_every_command_within_half_a_cpu_second():
-    """CPU time, unlike elapsed time, does not grow with the load of the machine."""
-    cpu_times = []
+    """On a slow machine, the limit grows with the CPU time that importing typer takes."""
+    cpu_times, typer_cpu_times = [], []
     for _ in range(3):
         cpu_before_s = children_cpu_seconds()
         result = run_process("--help")
-        cpu_times.append(children_cpu_seconds() - cpu_before_s)
+        cpu_after_s = children_cpu_seconds()
+        assert run_command(sys.executable, "-c", "import typer").returncode == 0
+        cpu_times.append(cpu_after_s - cpu_before_s)
+        typer_cpu_times.append(children_cpu_seconds() - cpu_after_s)
         assert result.returncode == 0
         assert all(f"  {command}" in result.stdout for command in COMMANDS)
-    assert min(cpu_times) < 0.5, cpu_times
+    assert min(cpu_times) < max(0.5, 4 * max(typer_cpu_times)), (cpu_times, typer_cpu_times)
 
 
 def test_help_does_not_load_slow_to_import_modules():

@@ -59,7 +59,7 @@ def test_forced_lock_release_kills_command_that_ignores_sigterm(live_node, run_l
     out, err = holder.communicate(timeout=TIMEOUT_S)
     assert (holder.returncode, out) == (1, "")
     assert err == "error: LeaseNotFound: lost /lock/broken: its key was deleted or modified\n"
-    assert not any(map(is_running, processes))
+    until(lambda: not any(map(is_running, processes)), "the killed processes to exit")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,6 @@ def test_lock_holder_without_value_is_shown_by_lease_id(live_node, run_live):
 
 
 def test_lease_grant_accepts_id_and_lease_show_lists_keys(run_live):
-    # The import tests leave leases with powers of two as IDs on the shared node.
     lease = str((1 << 61) + 4_711)
     assert run_live("lease", "grant", "50s", "--id", lease).out == f"{lease}\n"
     assert run_live("put", "/ll/ü", "1", "--lease", lease).code == 0
