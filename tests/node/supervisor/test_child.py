@@ -24,6 +24,7 @@ EXIT_0_SCRIPT = "exit 0"
 EXIT_FATAL_SCRIPT = "exit 1"
 EXIT_DISK_SCRIPT = "exit 12"
 KEEP_RUNNING_SCRIPT = "read line"
+WAIT_MS = 20_000
 
 
 class FakeChildren:
@@ -71,6 +72,13 @@ def supervisor(tmp_path):
         instance._context.destroy(linger=0)
 
 
+@pytest.fixture
+def long_report_wait(monkeypatch):
+    """The wait ends as soon as the root cause is known, which may take long on a busy machine."""
+    monkeypatch.setattr("danube_raft.node.supervisor.supervisor.ERROR_REPORT_WAIT_MS", WAIT_MS)
+
+
+@pytest.mark.usefixtures("long_report_wait")
 @pytest.mark.parametrize("error", [DISK_ERROR, DiskFull("no space for the log")], ids=["disk failed", "disk full"])
 def test_exit_reason_reports_disk_failure_rather_than_lost_connection(fakes, supervisor, error):
     """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
@@ -86,6 +94,7 @@ def test_exit_reason_reports_disk_failure_rather_than_lost_connection(fakes, sup
     supervisor._children.clear()
 
 
+@pytest.mark.usefixtures("long_report_wait")
 def test_killed_process_is_reported_as_root_cause(fakes, supervisor):
     first = fakes.add("log-writer", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
     killed = fakes.add("kv-server", KILL_SCRIPT, None)
@@ -104,6 +113,7 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     crashed = fakes.add("kv-server", EXIT_FATAL_SCRIPT, None)
     crashed.process.wait()
     follower.process.wait()
+    assert follower.edge.socket.poll(WAIT_MS), "without its report, this process would also count as crashed"
     supervisor._children += fakes.children
     assert (
         supervisor._describe_root_cause_exit(follower)

@@ -281,8 +281,9 @@ def test_malformed_http_leaves_port_working(http, request_bytes):
 
 
 def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
-    monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 0.3)
-    with http.connect() as client:
+    with monkeypatch.context() as patch:
+        patch.setattr(port_module, "IO_TIMEOUT_S", 0.3)
+        client = http.connect()
         client.settimeout(0.02)
 
         def is_dropped():
@@ -294,7 +295,8 @@ def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
             except OSError:
                 return True
 
-        until(is_dropped, "the connection to close")
+        with client:
+            until(is_dropped, "the connection to close")
     assert http.request("GET", "/health")[0].status == 200
     assert capsys.readouterr().err == "", "client errors are not logged"
 

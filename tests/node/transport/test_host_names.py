@@ -27,7 +27,9 @@ REQUEST = peer.GetNodeInfo(1)
 
 @pytest.fixture
 def names(monkeypatch):
-    return FakeResolver(monkeypatch)
+    """Waits for delayed lookups at the end, because they would query the real name server during a later test."""
+    yield FakeResolver(monkeypatch)
+    until(lambda: not any(thread.name.startswith("resolve ") for thread in threading.enumerate()), "pending lookups")
 
 
 @pytest.fixture

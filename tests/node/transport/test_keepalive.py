@@ -24,15 +24,16 @@ from danube_raft.wire import peer
 SECOND_MS = 1_000
 
 
-def keepalive_options(port):
-    """For each TCP connection of this process to or from the port: its keepalive flag and its user timeout in ms."""
-    options = []
+def keepalive_states(port):
+    """For each TCP connection of this process to or from the port: whether it has keepalive and a user timeout."""
+    states = []
     for connection in psutil.Process().net_connections("tcp4"):
         if connection.raddr and port in (connection.laddr.port, connection.raddr.port):
             with socket.socket(fileno=os.dup(connection.fd)) as probe:
                 has_keepalive = probe.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                options.append((bool(has_keepalive), probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)))
-    return options
+                timeout_ms = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+                states.append(bool(has_keepalive) and timeout_ms >= SECOND_MS)
+    return states
 
 
 def connect_client(context, address):
@@ -78,9 +79,7 @@ def test_connections_use_tcp_keepalive_not_heartbeats(context, kind, connect, co
         if kind is ClientPort:
             port.send([OpenPort()])
         with closing(connect(context, address)) as sender:
-            until(lambda: len(keepalive_options(port_number)) == count, "the connection")
-            assert all(
-                has_keepalive and timeout >= SECOND_MS for has_keepalive, timeout in keepalive_options(port_number)
-            )
+            # ZeroMQ sets the options only after it has established a connection.
+            until(lambda: keepalive_states(port_number) == [True] * count, "keepalive on all connections")
             for endpoint in (port, sender):
                 assert endpoint.socket.get(zmq.HEARTBEAT_IVL) <= 0 or endpoint.socket.type == zmq.PULL

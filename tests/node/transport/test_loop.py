@@ -456,6 +456,8 @@ def test_last_replies_are_sent_before_client_port_closes():
     address, reply = free_address(), b"x" * 20_000_000
     context, clients = open_context(), open_context()
     port = ClientPort(context, Config(client_listen=address), Counter())
+    assert port.socket.linger > 0
+    port.socket.linger = WAIT_MS  # a busy machine needs longer than the default for this reply
     port.send([OpenPort()])
     client = dealer(clients, address)
     client.send_multipart([b"", b"question"])

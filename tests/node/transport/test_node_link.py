@@ -57,10 +57,12 @@ async def test_request_timed_out_in_queue_is_never_sent(address):
     with AbsentNode(address) as node:
         node.put("late", timeout_ms=20)
         node.put("wanted")
-        assert await node.reply() == node_link.CONNECTION_LOST_REPLY
+        node.put("timer", timeout_ms=20)
+        for _ in range(2):
+            assert await node.reply() == node_link.CONNECTION_LOST_REPLY
         (request,) = await node.start(1)
         assert request[ARGS] == "wanted"
-        assert request[TIMEOUT_MS] <= 30_000 - 19
+        assert request[TIMEOUT_MS] <= 30_000 - 19, "it was queued for at least as long as the request after it"
 
 
 async def test_expired_request_is_not_sent_even_within_reply_grace_period(address, monkeypatch):
