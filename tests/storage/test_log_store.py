@@ -521,7 +521,8 @@ def test_purged_entries_release_disk_space(store, path):
             store.write([Write(index, 0, (entry(index, payload=bytes(MIB)),), HARD_STATE)])
 
     write(1, 100)
-    assert directory_mib(path) >= 100
+    # A single count may miss the data that a background flush moves to a new file.
+    until(lambda: directory_mib(path) >= 100, "the entries' disk space to be counted")
     store.purge(98, LOG_BASE)
     write(101, 124)
     until(lambda: directory_mib(path) <= 26 + OVERHEAD_MIB, "the release of the purged entries' disk space")

@@ -93,11 +93,12 @@ def run_workload(shim, work_dir, crash):
         check=False,
         start_new_session=True,
     )
-    expected_code = 0 if crash is None else -9
+    calls_file = work_dir / "shadow" / "calls"
+    call_count = int(calls_file.read_text()) if calls_file.exists() else 0
+    # Closing the log cancels a slow background compaction, so a run may end before the last calls of another run.
+    expected_code = 0 if crash is None or 0 < call_count < crash.call else -9
     assert completed.returncode == expected_code, f"the workload exited with {completed.returncode}: {completed.stderr}"
-    acknowledged = max(map(int, completed.stdout.split()), default=0)
-    calls = work_dir / "shadow" / "calls"
-    return acknowledged, int(calls.read_text()) if calls.exists() else 0
+    return max(map(int, completed.stdout.split()), default=0), call_count
 
 
 def check_crash_states(work_dir, crash, acknowledged):
