@@ -9,6 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import hypothesis
 import pytest
+from ports import WORKER_PORTS
+
+from danube_raft import pytest_plugin
 
 pytest_plugins = ["skip_policy"]
 
@@ -23,6 +26,9 @@ os.environ["DANUBE_RAFT_KEY_FILE"] = ""
 
 # On a busy machine, any command may take more than a second.
 os.environ["DANUBE_RAFT_PROGRESS"] = "off"
+
+# The plugin's fixtures choose ports at random, and could take a port that another worker has chosen but not bound yet.
+pytest_plugin.FIRST_PORT, pytest_plugin.LAST_PORT = WORKER_PORTS.start, WORKER_PORTS.stop
 
 # Use the same examples in every run, and no deadline, because the machine may be busy.
 hypothesis.settings.register_profile("all", deadline=None, derandomize=True, database=None)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from ports import WORKER_PORTS
 
 from danube_raft import MetadataStore
 from danube_raft.pytest_plugin import HOST, PORT_COUNT, reserve_ports
@@ -81,6 +82,12 @@ def test_reserve_ports_binds_ports_without_using_global_rng():
         for port in range(base_port, base_port + PORT_COUNT):
             with socket.socket() as probe, pytest.raises(OSError, match="in use"):
                 probe.bind((HOST, port))
+
+
+def test_fixtures_in_this_suite_use_only_the_workers_ports():
+    for _ in range(20):
+        with reserve_ports(PORT_COUNT) as base_port:
+            assert {base_port, base_port + PORT_COUNT - 1} <= set(WORKER_PORTS)
 
 
 @pytest.mark.process

@@ -26,17 +26,17 @@ def _share():
     return range(first, first + size)
 
 
-_SHARE = _share()
-_cursor = itertools.count(random.SystemRandom().randrange(len(_SHARE)))
+WORKER_PORTS = _share()
+_cursor = itertools.count(random.SystemRandom().randrange(len(WORKER_PORTS)))
 
 
 def free_ports(count):
     """Return `count` consecutive ports that nothing has bound."""
-    for _ in _SHARE:
-        ports = [_SHARE[next(_cursor) % len(_SHARE)] for _ in range(count)]
+    for _ in WORKER_PORTS:
+        ports = [WORKER_PORTS[next(_cursor) % len(WORKER_PORTS)] for _ in range(count)]
         with ExitStack() as probes, suppress(OSError):
             for port in ports:
                 probes.enter_context(socket.socket()).bind(("127.0.0.1", port))
             if all(after == before + 1 for before, after in itertools.pairwise(ports)):
                 return ports
-    raise AssertionError(f"found no {count} consecutive free ports in {_SHARE}")
+    raise AssertionError(f"found no {count} consecutive free ports in {WORKER_PORTS}")
