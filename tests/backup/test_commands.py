@@ -278,9 +278,11 @@ def test_scheduled_backups_survive_failures_of_s3_and_worker(s3, run, key_files,
         s3.kill_gateway()
         until(lambda: node.count_in_log("backup failed: .*Connection refused"), "a backup to fail")
         store.put("/during-outage", VALUE)
-        until(lambda: "Connection refused" in run("doctor", "--endpoints", node.endpoint), "doctor to report it")
+        # The exit code of `doctor` depends on the speed of the disk.
+        doctor = "doctor", "--endpoints", node.endpoint
+        until(lambda: "Connection refused" in node.run(*doctor).stdout, "doctor to report it")
         s3.ensure_gateway()
-        until(lambda: "the latest backup is" in run("doctor", "--endpoints", node.endpoint), "the next backup")
+        until(lambda: "the latest backup is" in node.run(*doctor).stdout, "the next backup")
 
         until(lambda: find_worker(node), "the backup process").kill()
         until(lambda: node.count_in_log("the backup process terminated: killed by signal 9"), "the crash report")
@@ -288,7 +290,8 @@ def test_scheduled_backups_survive_failures_of_s3_and_worker(s3, run, key_files,
         until(lambda: node.count_in_log("written and verified") > backup_count, "a backup after the crash")
         reports = run("node", "status", "--endpoints", node.endpoint, "-o", "json") + node.log_path.read_text()
         assert node.stop()[0] == 0
-        assert not node.survivors()
+        # During a backup, the supervisor may exit first. The kernel then kills the backup process.
+        until(lambda: not node.survivors(), "all processes to exit")
     assert SECRET not in reports
     assert ACCESS_KEY_ID not in reports
     assert foreign_name in s3.names("scheduled")

@@ -45,9 +45,10 @@ def test_nodes_share_backup_dir_and_backup_is_restorable(tmp_path):
                 "other.tmp",
             }
             abandoned_name = f"danube-raft-{cluster_id}-node-1.tmp"
-            for name in (*foreign_names, abandoned_name, backup_name(cluster_id, 0)):
+            for name in (*foreign_names, abandoned_name):
                 (backup_dir / name).touch()
                 os.utime(backup_dir / name, (0, 0))
+            (backup_dir / backup_name(cluster_id, 0)).touch()
             store.put("/acknowledged", 1)
         written_at = time.time()
 

@@ -73,14 +73,11 @@ def reports(tmp_path_factory):
             )
         # The processes report independently, so some samples and keys may arrive later.
         has_samples = all(text in page for text in ("{error=", "{peer=", "danube_raft_etcd_"))
-        return (
-            scraped_reports
-            if has_samples and "etcd_certificate_expiry_seconds" in scraped_reports.diagnostics
-            else None
-        )
+        has_keys = {"etcd_certificate_expiry_seconds", "backups_future_dated"} <= scraped_reports.diagnostics.keys()
+        return scraped_reports if has_samples and has_keys else None
 
     with cluster:
-        return until(scrape, "the error, the follower and the etcd port in the reports")
+        return until(scrape, "the error, the follower, the etcd port and the backups in the reports")
 
 
 @pytest.fixture(scope="module")
