@@ -149,7 +149,7 @@ OK
 STAGE_SESSION = """
 $ --key-file broker.key put /größe/STAGE '{"é": 1}'
 OK
-$ --key-file broker.key get /größe/STAGE
+$ --key-file broker.key get /größe/STAGE --consistency linearizable
 {"é":1}
 $ --key-file broker.key next-id zähler
 NUMBER

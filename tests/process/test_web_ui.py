@@ -72,7 +72,7 @@ def check_as_admin(page, cluster, store):
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
     expect(page.locator("#record")).to_contain_text("Saved.")
-    assert store.get("/topics/orders").value == 3
+    assert store.get("/topics/orders", consistency="linearizable").value == 3
     page.get_by_role("button", name="History").press("Enter")
     expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
 
