@@ -30,10 +30,20 @@ def was_replaced(node, old_pid):
     return log_writer is not None and log_writer.pid != old_pid
 
 
-def attempt_write(node):
-    """Send a write that fails on the disk. It is either uncertain or applied after the restart."""
-    with node.store(timeout_ms=1_000) as store, contextlib.suppress(DanubeRaftError):
-        store.put("/in-vain", 1)
+def write_until_disk_fails(node):
+    """Fail the log-writer's disk, and write until that process is replaced or the node exits.
+
+    A write can time out before it is sent. Otherwise it is either uncertain or applied after the restart.
+    """
+    old_pid = log_writer_pid(node)
+
+    def write_and_check():
+        with node.store(timeout_ms=1_000) as store, contextlib.suppress(DanubeRaftError):
+            store.put("/in-vain", 1)
+        return node.process.poll() is not None or was_replaced(node, old_pid)
+
+    with failing_sync(node):
+        until(write_and_check, "the log-writer to exit")
 
 
 @needs_strace
@@ -43,10 +53,7 @@ def test_node_restarts_after_io_error_without_data_loss(tmp_path):
         for number in range(20):
             store.put(f"/k{number}", number)
         before = store.status()
-        old_pid = log_writer_pid(node)
-        with failing_sync(node):
-            attempt_write(node)
-            until(lambda: was_replaced(node, old_pid), "another log-writer")
+        write_until_disk_fails(node)
         assert [store.get(f"/k{number}").value for number in range(20)] == list(range(20))
         store.put("/after", 1)
         after = store.status()
@@ -67,14 +74,7 @@ def test_second_io_error_exits_with_disk_exit_code(tmp_path):
     with RealNode(tmp_path / "data") as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
             store.put("/before", number)
-            old_pid = log_writer_pid(node)
-            with failing_sync(node):
-                attempt_write(node)
-                until(
-                    # The node may exit instead of starting another log-writer.
-                    lambda old_pid=old_pid: node.process.poll() is not None or was_replaced(node, old_pid),
-                    "the log-writer to exit",
-                )
+            write_until_disk_fails(node)
         assert node.process.wait(WAIT_S) == 12
         last_line = node.log_path.read_text().strip().splitlines()[-1]
         assert re.match(r"error: cannot write the (log|durable mark)", last_line)
@@ -87,10 +87,7 @@ def test_io_error_long_after_previous_one_restarts_instead_of_exiting(tmp_path):
     """The stable period is set to zero."""
     with RealNode(tmp_path / "data", disk_stable_ms=0) as node, node.store(timeout_ms=15_000) as store:
         for number in range(2):
-            old_pid = log_writer_pid(node)
-            with failing_sync(node):
-                attempt_write(node)
-                until(lambda old_pid=old_pid: was_replaced(node, old_pid), "another log-writer")
+            write_until_disk_fails(node)
             store.put("/after", number)
         assert node.count_in_log("restarting the core processes") == 2
 

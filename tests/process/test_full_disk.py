@@ -85,12 +85,14 @@ def test_full_disk_makes_node_read_only_until_space_frees(small_disk, tmp_path):
         small_disk / "data", low_space_bytes=0, ballast_bytes=BALLAST_BYTES, health_listen=f"127.0.0.1:{port}"
     )
     node.log_path = tmp_path / "node.log"
-    with node, node.store(timeout_ms=2_000) as store:
+    # The write that fails lasts its whole timeout. A read may have to wait for the kv-server, which can still be
+    # starting when /ready reports the full disk.
+    with node, node.store(timeout_ms=2_000) as writer, node.store(timeout_ms=int(WAIT_S * 1_000)) as store:
         for number in range(10):
-            store.put(f"/k{number}", number)
+            writer.put(f"/k{number}", number)
         assert (node.data_dir / "ballast").stat().st_size == BALLAST_BYTES
         fill_disk(small_disk)
-        acknowledged = put_until_rejected(store)
+        acknowledged = put_until_rejected(writer)
         until(lambda: "read-only" in node.log_path.read_text(), "the node to notice")
         until(lambda: "the disk is full" in unready_reasons(node), "/ready to report the full disk")
         assert not (node.data_dir / "ballast").exists()

@@ -35,7 +35,7 @@ def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
         node.start()
         with pytest.raises(NoSpace, match="not enough memory"):
             store.put("/small", 1)
-        report = node.run("doctor", "--endpoints", node.endpoint).stdout
+        report = node.run("doctor", "--endpoints", node.endpoint, "--timeout", "30s").stdout
         assert "does not fit in the memory limit of 400 MiB (RLIMIT_DATA)" in report
         assert "not enough memory" in report
         assert store.delete_prefix("/fill/") == 42

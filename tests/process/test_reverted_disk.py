@@ -52,9 +52,12 @@ def test_node_with_conflicting_log_exits_and_its_keys_are_restorable(tmp_path):
         endpoints = ("--endpoints", second.endpoint)
         split_history(cluster, tmp_path)
         expect_conflict(first)
-        doctor = second.run("doctor", *endpoints)
+        # Only the leader reports the conflict, and `doctor` omits a node that responds late.
+        finding = f"{first.endpoint} has exited because its log conflicts"
+        doctor = cluster.until(
+            lambda: finding in (result := second.run("doctor", *endpoints)).stdout and result, "doctor to report it"
+        )
         assert doctor.returncode == 1
-        assert f"{first.endpoint} has exited because its log conflicts" in doctor.stdout
 
         trial, snapshot = RealNode(tmp_path / "trial"), str(tmp_path / "other.snap")
         first.data_dir.rename(trial.data_dir)
