@@ -17,9 +17,10 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
     code = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
         "from pathlib import Path\n"
-        "from real_cluster import RealCluster\n"
+        "from real_cluster import PROCESSES, RealCluster\n"
         f"cluster = RealCluster(Path({str(tmp_path)!r}), nodes=1).__enter__()\n"
-        "family = cluster.nodes[0].processes()\n"
+        "node = cluster.nodes[0]\n"
+        "family = [node.process, *map(node.child, PROCESSES)]\n"
         "family[1].suspend()\n"
         "print(*[process.pid for process in family], flush=True)\n"
         "sys.stdin.read()\n"

@@ -99,11 +99,14 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
         with urlopen(f"http://127.0.0.1:{base_port + 6 + index}/health", timeout=WAIT_S) as response:
             assert response.status == 200
 
-    members = run_json("--endpoints", ports[0], "members")
+    def list_members_without_lag():
+        rows = run_json("--endpoints", ports[0], "members")
+        return all(row["lag_entries"] == 0 for row in rows) and rows
+
+    members = until(list_members_without_lag, "every follower to acknowledge the last write")
     assert {row["client_addr"] for row in members} == set(ports)
     assert [row["is_leader"] for row in members].count(True) == 1
     assert all(row["reachable"] is True and row["kind"] == "voter" for row in members)
-    assert all(row["lag_entries"] == 0 for row in members)
 
     leader = next(row for row in members if row["is_leader"])
     with MetadataStore(leader["client_addr"]) as store:

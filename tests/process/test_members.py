@@ -62,7 +62,7 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
             lambda: "members add" in (reason := unready_reasons(node_2)) and reason, "the command that adds it"
         )
         command = advice[advice.index("danube-raft members add") :]
-        assert node_2.count_in_log(command)
+        until(lambda: node_2.count_in_log(command), "the command in the log")
         with node_1.store(timeout_ms=CHANGE_MS) as store:
             with pytest.raises(Rejected, match=r"was started without seed nodes.*Restart it with --seed-nodes"):
                 store.add_member(node_2.raft_endpoint)
@@ -111,11 +111,11 @@ def test_node_with_seed_in_another_cluster_is_not_ready(tmp_path):
         seeds, node_1.arguments, node_2.arguments = node_1.arguments, (), ()
         enable_http(node_2)
         cluster.restart(node_1, node_2)
-        assert not unready_reasons(node_2)
+        until(lambda: not unready_reasons(node_2), "a ready node")
         node_2.stop()
         node_2.arguments = seeds
         node_2.start()
-        reason = until(lambda: unready_reasons(node_2), "the other cluster to be noticed")
-        assert f"the seed node {node_1.raft_endpoint} belongs to another cluster" in reason
+        reason = f"the seed node {node_1.raft_endpoint} belongs to another cluster"
+        until(lambda: reason in unready_reasons(node_2), "the other cluster to be noticed")
         with MetadataStore(node_2.endpoint) as store:
             store.put("/still", "served")

@@ -54,7 +54,8 @@ def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
         node.kill_all()
         node.start()
         assert_latest_values(node, last)
-        assert len(snapshots(node)) == 2
+        # A kill between the rename of a snapshot and the deletion of the oldest leaves three until the next snapshot.
+        last = write_until(node, last, lambda: len(snapshots(node)) == 2)
         node.stop()
         newest = snapshots(node)[-1]
         flip_bit(newest, newest.stat().st_size // 2)
