@@ -3,6 +3,7 @@
 //! The leader replicates to the learner with random batches, duplicates, late snapshots and leader changes that
 //! truncate the log. Each broker has its own runtime, so stopping it closes its connections as a process exit does.
 
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -13,13 +14,14 @@ use danube_core::raft_proto::raft_transport_server::{RaftTransport, RaftTranspor
 use danube_core::raft_proto::{ClientWriteReply, ClientWriteRequest, Empty, NodeInfoReply, RaftReply, RaftRequest};
 use fastrand::Rng;
 use serde_json::{json, Value};
+use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
 use crate::history::{Entry, State};
-use crate::support::free_address;
+use crate::support::{free_address, SETTLE_TIMEOUT};
 
 pub const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The token that brokers with TLS require.
@@ -309,6 +311,23 @@ impl ClusterAdmin for Broker {
     }
 }
 
+/// Listens on an address whose previous listener this process has just closed.
+///
+/// That listener may still be open in a child process that another test is starting, until the child calls `exec`.
+pub fn bind_listener(address: &str) -> TcpListener {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let listener = loop {
+        match std::net::TcpListener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            result => break result.unwrap(),
+        }
+    };
+    listener.set_nonblocking(true).unwrap();
+    TcpListener::from_std(listener).unwrap()
+}
+
 pub struct Brokers {
     /// Each broker serves both protocols at one address.
     pub addresses: Vec<String>,
@@ -367,7 +386,7 @@ impl Brokers {
             server = server.tls_config(tls).unwrap();
         }
         let runtime_guard = runtime.enter();
-        let incoming = TcpIncoming::bind(self.addresses[index].parse().unwrap()).unwrap();
+        let incoming = TcpIncoming::from(bind_listener(&self.addresses[index]));
         let router = server
             .add_service(RaftTransportServer::new(broker.clone()))
             .add_service(ClusterAdminServer::new(broker));

@@ -19,12 +19,11 @@ use danube_raft_client::Client;
 use serde_json::{json, Value};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::net::TcpListener;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Certificate, Identity};
 
-use brokers::{Brokers, LEADER_LEASE, TOKEN};
+use brokers::{bind_listener, Brokers, LEADER_LEASE, TOKEN};
 use history::State;
 use support::{danube_raft, eventually, free_address, Cluster};
 
@@ -365,7 +364,7 @@ async fn broker_restart_marks_the_exported_metadata_as_stale() {
 
     // A proxy in front of the stopped broker accepts and closes each connection.
     migration.brokers.stop(0);
-    let proxy = TcpListener::bind(&migration.brokers.addresses[0]).await.unwrap();
+    let proxy = bind_listener(&migration.brokers.addresses[0]);
     tokio::spawn(async move { while proxy.accept().await.is_ok() {} });
     migration.run(&[]).assert_fails(STALE_COPY_ERROR).await;
     migration.run(&[("--allow-stale", "")]).finish().await.unwrap();

@@ -23,7 +23,7 @@ kill "$node" 2> /dev/null
 wait "$node""#;
 
 /// The limit for a state that a cluster reaches asynchronously.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until `condition` holds. Panics after `limit`.
 pub async fn wait_until(limit: Duration, condition: impl Fn() -> bool) {
