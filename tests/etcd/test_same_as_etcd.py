@@ -51,6 +51,7 @@ kv/txn {"compare": [{"key": "/k/a", "target": "MOD", "version": 3}]}
 lease/grant {"TTL": 100, "ID": 4711}
 lease/grant {"TTL": 100, "ID": 4711}
 lease/grant {"TTL": -1, "ID": 5}
+lease/revoke {"ID": 5}
 lease/grant {"TTL": "9000000001"}
 lease/revoke {"ID": 0}
 lease/keepalive {"ID": 12}
@@ -62,7 +63,8 @@ cluster/member/remove {"ID": 5}
 auth/authenticate {"name": "a", "password": "b"}
 nothing {}
 """
-"""A path and a message, in which keys and values are not in base64 yet."""
+"""A path and a message, in which keys and values are not in base64 yet. No lease with a short TTL may remain, because
+it could expire in only one of the clusters before `lease list`."""
 
 COMMANDS = r"""
 get / --prefix -w json
@@ -209,6 +211,12 @@ def mask_varying_values(output):
     return re.sub(r" +|─+", " ", output)
 
 
+def await_replicas(addresses):
+    """Wait until each running node has applied every write, because any node may serve a watch or a local read."""
+    for address in addresses:
+        post_json(address, "kv/range", key="AA==")
+
+
 def run_all_commands(etcdctl, directory, cluster):
     """The output of every command."""
     results, lease = [], ""
@@ -216,6 +224,7 @@ def run_all_commands(etcdctl, directory, cluster):
         if command == "KILL THE LEADER":
             cluster.kill_leader()
             continue
+        await_replicas(cluster.addresses)
         output = run_etcdctl(etcdctl, cluster.addresses, directory, command.replace("LEASE", lease))
         if command.startswith("lease grant"):
             lease = output.split()[1]
