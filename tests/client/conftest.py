@@ -7,7 +7,7 @@ from blocking_store import BlockingStore, LoopThread
 from fake_node import FakeNode
 
 from danube_raft import MetadataStore
-from danube_raft.client.core import call
+from danube_raft.client.core import call, endpoints, watch_connection
 
 
 @pytest.fixture(autouse=True)
@@ -18,8 +18,13 @@ def short_attempt_timeout(monkeypatch):
 
 @pytest.fixture
 def long_attempt_timeout(short_attempt_timeout, monkeypatch):
-    """Never retry because of a slow response, so that a test can count requests or hold a response."""
+    """Never retry or fail over because of a slow response or handshake.
+
+    A test can then count requests, script them by position, hold a response, or expect a particular node to be used.
+    """
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
+    for module in (endpoints, watch_connection):
+        monkeypatch.setattr(module, "CONNECT_TIMEOUT_MS", 60_000)
 
 
 @pytest.fixture

@@ -122,6 +122,7 @@ def test_mismatched_access_key_fails_fast(case, open_store):
         assert not node.requests
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_store_skips_endpoints_that_reject_its_access_key(secure_node, open_store, broker_key_file):
     """A lagging node may lack a new access key, and a node may have the wrong cluster key."""
     with (

@@ -112,6 +112,7 @@ def test_put_many_retries_apply_once_and_last_put_wins(store, node, seed):
     assert {key: int(record[1]) for key, record in node.records.items()} == expected
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_put_many_raises_incomplete_error_when_an_item_fails(store, node):
     node.script += [PROBE, OK, reject_with(errors.LeaseNotFound("gone")), OK, reject_with(errors.KeyEmpty("empty"))]
     with pytest.raises(errors.Incomplete, match=r"2 failed \(the first at index 1\): gone") as caught:
@@ -162,6 +163,7 @@ def test_put_many_writes_items_yielded_before_iterator_raises(store, node):
     assert sorted(node.records) == ["/k/0", "/k/1", "/k/2"]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 2)
     node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
@@ -181,6 +183,7 @@ def test_bulk_put_without_response_is_uncertain(open_store, node):
         assert type(caught.value.__cause__) is errors.Uncertain
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_puts_in_flight_fail_over_with_their_serials(open_store, node, other_node, threads):
     with open_store([node.endpoint, other_node.endpoint]) as store:
         node.script += [PROBE, *[DROP] * 99]

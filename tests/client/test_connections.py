@@ -16,12 +16,14 @@ from danube_raft.wire import client as wire
 
 def test_connection_state_follows_node_stop_and_restart(danube_node, monkeypatch):
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", 20)
-    monkeypatch.setattr(async_mirror, "FAILOVER_GRACE_MS", 60)
     states = []
     config = danube_node.config
     with MetadataStore(danube_node.endpoint) as store, store.connection() as connection:
         connection.add_listener(states.append)
         assert connection.state.value == "connected"
+        # `open` returns before the watch has subscribed, which may take longer than the short grace period.
+        until(lambda: connection._async_resource._watch.connected, "the subscription")
+        monkeypatch.setattr(async_mirror, "FAILOVER_GRACE_MS", 60)
         danube_node.stop()
         until(lambda: states == [State.SUSPENDED], "the loss of the node")
         restarted_node = Node(

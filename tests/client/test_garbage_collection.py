@@ -81,13 +81,14 @@ async def test_abandoned_leadership_iteration_stops_its_task(node):
 def test_unreferenced_mirrors_and_handles_are_closed(node):
     with MetadataStore(node.endpoint) as store:
         referenced_mirror = store.mirror("/").open()
-        baseline, threads = count_descriptors(), threading.active_count()
+        node.until(lambda: node.streams, "the mirror's watch, which may connect after `open` has returned")
+        baseline, threads = count_descriptors(), set(threading.enumerate())
         for _ in range(REPETITIONS):
             store.mirror("/").open()
             store.connection().open()
             store.leadership()
         gc.collect()
-        until(lambda: threading.active_count() == threads, "the end of the threads")
+        until(lambda: set(threading.enumerate()) <= threads, "the end of the threads")
         until(lambda: count_descriptors() <= baseline, "that all sockets are closed")
         assert referenced_mirror.state is State.CONNECTED
 

@@ -97,6 +97,7 @@ def test_watch_connects_despite_slow_dns(node, open_store, fake_dns):
         assert node.requests_for("watch")
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_client_discovers_cluster_and_reuses_connections_despite_slow_dns(node, open_store, fake_dns, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 20)
     fake_dns.block_s = 0.05

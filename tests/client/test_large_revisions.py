@@ -73,6 +73,7 @@ def all_keys():
 
 
 @pytest.mark.parametrize("one_by_one", [True, False])
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_watch_yields_to_event_loop_during_large_revision(node, step_counter, one_by_one):
     async with AsyncMetadataStore(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         assert await watch.changes(timeout_ms=20) == []

@@ -69,6 +69,7 @@ def test_member_change_survives_leader_loss(node, open_store):
     assert len(node.requests_for("change_members")) >= 4
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_member_change_raises_member_not_found_even_after_it_started(store, node):
     node.member_change_waits.append(("fetches the log", 7, 700))
     node.script.extend([OK, errors.MemberNotFound("h:1 is no member")])
@@ -81,6 +82,7 @@ def test_member_history_returns_member_change_records(store):
 
 
 @pytest.mark.parametrize("error", [errors.Rejected, errors.MembersChanging, errors.InvalidArgument])
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_member_change_rejected_after_it_started_is_uncertain(store, node, error):
     """For example, the new member was added, and the leader rejects the removal of the member that it replaces."""
     node.member_change_waits.append(("catching up", 7, 700))
@@ -89,6 +91,7 @@ def test_member_change_rejected_after_it_started_is_uncertain(store, node, error
         store.add_member("h:1", replace="h:2")
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_member_change_rejected_after_lost_attempt_is_uncertain(store, node):
     node.script.extend([errors.Uncertain("no response"), errors.MembersChanging("in progress")])
     with pytest.raises(errors.Uncertain, match=r"outcome .* is unknown.*: in progress"):
@@ -103,6 +106,7 @@ def test_member_change_rejected_after_lost_attempt_is_uncertain(store, node):
         ([OK, errors.Uncertain("no response"), OK], errors.Uncertain),
     ],
 )
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_add_member_rejected_before_any_change_raises_definite_error(store, node, monkeypatch, script, error):
     pending_progress = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
     monkeypatch.setattr(type(node), "_change_members", lambda *_: (pending_progress,))

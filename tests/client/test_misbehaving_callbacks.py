@@ -67,7 +67,8 @@ async def test_lost_lease_error_names_blocked_event_loop(danube_node):
 
 def test_lost_lease_error_names_missing_renewals(danube_node):
     with MetadataStore(danube_node.endpoint) as store:
-        lease = store.lease(ttl_ms=TTL_MS).open()
+        # A pause of a fifth of the TTL would be reported as a stalled event loop.
+        lease = store.lease(ttl_ms=2 * TTL_MS).open()
         lease._async_resource._store._timeout_ms = 100
         danube_node.stop()
         until(lambda: lease.state is State.LOST, "the loss")
@@ -206,15 +207,17 @@ def test_mirror_closed_before_open_stays_closed(danube_store):
 
 
 def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
-    unblock = threading.Event()
+    is_blocked, unblock = threading.Event(), threading.Event()
 
     def stuck_report(changes):
         if changes:
+            is_blocked.set()
             unblock.wait(LIMIT_S)
 
     with danube_store.mirror("/m/", on_change=stuck_report) as mirror:
         danube_store.put("/m/a", 1)
-        until(lambda: "/m/a" in mirror, "the change")
+        assert is_blocked.wait(LIMIT_S)
+        assert "/m/a" in mirror
         with pytest.raises(errors.Timeout, match=r"stuck_report \(.*\) ran for"):
             mirror.wait(99, timeout_ms=0)
         unblock.set()

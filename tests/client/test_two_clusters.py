@@ -3,12 +3,16 @@
 import time
 
 import pytest
+from blocking_store import set_timeout
 from fake_node import CLUSTER_ID, NODE_ID, OK, TIMEOUT_S, FakeNode, put_event
 from real_node import until
 
 from danube_raft import MetadataStore, errors
-from danube_raft.client.core import watch_protocol
+from danube_raft.client.core import call, cluster, watch_protocol
 from danube_raft.wire import client as wire
+
+# A store that misses a slow node in its first discovery would select the other cluster.
+pytestmark = pytest.mark.usefixtures("long_attempt_timeout")
 
 OTHER_CLUSTER_ID = CLUSTER_ID + 1
 
@@ -25,7 +29,7 @@ def other_node():
 @pytest.fixture
 def store(node, other_node, open_store):
     """A store with endpoints of both clusters."""
-    with open_store([node.endpoint, other_node.endpoint], timeout_ms=1_000) as store:
+    with open_store([node.endpoint, other_node.endpoint]) as store:
         yield store
 
 
@@ -43,7 +47,6 @@ def wait_for_subscription(node, watch):
         watch.changes(timeout_ms=10)
 
 
-@pytest.mark.usefixtures("long_attempt_timeout")
 def test_two_clusters_with_leaders_raise_cluster_id_mismatch(node, other_node, store):
     other_node.set_leader(NODE_ID, 2)
     expected = f"cluster {CLUSTER_ID} at {node.endpoint}; cluster {OTHER_CLUSTER_ID} at {other_node.endpoint}"
@@ -76,8 +79,11 @@ def test_client_switches_to_other_cluster_when_current_one_has_no_leader(node, o
     assert other_node.records["/k"][1] == b'"new"'
 
 
-def test_client_does_not_switch_to_other_cluster_that_has_no_leader(node, other_node, store):
+def test_client_does_not_switch_to_other_cluster_that_has_no_leader(node, other_node, store, monkeypatch):
+    # The last attempt has at least this long for its rejection. Without a response, a write would be Uncertain.
+    monkeypatch.setattr(cluster, "RETRY_DELAY_MS", 600)
     store.put("/k", "mine")
+    set_timeout(store, 2_000)
     node.close_port()
     for request in (lambda: store.get("/k"), lambda: store.put("/k", "lost")):
         with pytest.raises(errors.Rejected):
@@ -95,8 +101,10 @@ def test_write_in_flight_is_uncertain_after_cluster_switch(node, other_node, sto
         other_node.set_leader(NODE_ID, 2)
 
     node.script.append(stop_first_cluster)
+    set_timeout(store, 1_000)
     with pytest.raises(errors.Uncertain):
         store.put("/k", "in flight")
+    set_timeout(store, call.TIMEOUT_MS)
     assert other_node.records["/k"][1] == b'"other"'
     assert store.get("/k").value == "other"
 
@@ -154,6 +162,7 @@ def test_member_change_never_continues_in_other_cluster(node, other_node, store,
 
     node.member_change_waits.extend([("fetches the log", 7, 700)] * 2)
     node.script += [OK] * response_count + [stop_first_cluster]
+    set_timeout(store, 1_000)
     with pytest.raises(errors.Uncertain):
         store.remove_member("host1:7650")
     assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other_node.requests_for("change_members"))

@@ -7,7 +7,7 @@ import pytest
 from fake_node import put_event
 from real_node import until
 
-from danube_raft import AsyncMetadataStore, errors
+from danube_raft import AsyncMetadataStore, Leadership, errors
 from danube_raft.client.core import watch_connection
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
@@ -20,6 +20,7 @@ from danube_raft.wire import codec
 LIMIT_S = 20
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_watch_with_zero_timeout_returns_available_events(node, open_store):
     """A timeout of 0 still receives the frames that have arrived."""
     with open_store(node.endpoint) as store, store.watch("/", from_revision=2) as watch:
@@ -34,6 +35,7 @@ def test_watch_with_zero_timeout_returns_available_events(node, open_store):
         assert watch.revision == 2
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_first_poll_of_watch_returns_existing_events(danube_store):
     with danube_store.watch("/a") as watch:
         result = danube_store.put("/a", 1)
@@ -81,7 +83,7 @@ def test_lock_with_zero_wait_acquires_or_times_out(danube_store):
 
 def test_leadership_wait_with_zero_timeout_reports_change(node, open_store):
     with open_store(node.endpoint) as store, store.leadership() as leadership:
-        known_state = leadership.wait(LIMIT_S * 1_000, leadership.state) or leadership.state
+        known_state = leadership.wait(LIMIT_S * 1_000, Leadership(False, None, None, 0))
         assert leadership.wait(0, known_state) is None
         node.set_leader(8, 2)
         assert until(lambda: leadership.wait(0, known_state), "the leader change").current_leader == 8

@@ -21,6 +21,7 @@ from collections import deque
 from typing import Any
 
 import zmq
+from ports import free_ports
 from zmq.utils import z85
 
 from danube_raft.client.core import cluster
@@ -46,8 +47,9 @@ OK = "ok"
 DROP = "lost"
 HOLD = "hold"
 DISCONNECT = "cut"
-HANDSHAKE_MS = 100
-"""How long a full port waits before it closes a connection that it does not accept."""
+HANDSHAKE_MS = 400
+"""How long a full port waits before it closes a connection that it does not accept. As on a real node, this exceeds the
+timeout of the client's port probe, which would otherwise take a slow node for a node of another cluster."""
 
 
 def reject_with(error):
@@ -94,7 +96,8 @@ class FakeNode:
         self._zap_socket.linger = 0
         self._zap_socket.bind("inproc://zeromq.zap.01")
         self._socket = self._new_socket()
-        self._port = self._socket.bind_to_random_port("tcp://127.0.0.1")
+        (self._port,) = free_ports(1)  # an ephemeral port could be taken by another process while it is closed
+        self._socket.bind(f"tcp://127.0.0.1:{self._port}")
         self.endpoint = f"127.0.0.1:{self._port}"
         self._request_arrived = threading.Condition()
         self._thread = threading.Thread(target=self._serve, name="fake-node", daemon=True)

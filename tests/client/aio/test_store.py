@@ -65,6 +65,7 @@ async def wait_for_disconnect(store):
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(time.monotonic))])
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_concurrent_puts_share_connection_and_frames(node):
     node.page_size = 2_000
     async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:
@@ -200,6 +201,7 @@ async def test_cancelled_permit_waiter_does_not_block_others(node, monkeypatch):
 # ---------------------------------------------------------------- other endpoints
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 async def test_requests_in_flight_fail_over_to_next_endpoint(node, other_node):
     async with AsyncMetadataStore([node.endpoint, other_node.endpoint]) as store:
         node.script += [DROP] * 99

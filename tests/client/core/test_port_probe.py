@@ -87,12 +87,16 @@ def test_key_of_another_cluster_is_recognized_on_a_hung_node(tmp_path):
         until(lambda: probe_client_port(address, server_key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
 
 
-def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path, monkeypatch):
-    monkeypatch.setattr(authenticator, "HANDSHAKE_TIMEOUT_MS", 800)
+def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path):
+    """The node's handshake timeout stays as it is. After a slow greeting, the probe would outlast a shorter one."""
     keys, key_file = admin_key_file(tmp_path / "keys")
+    timeout_ms = authenticator.HANDSHAKE_TIMEOUT_MS + 700
 
     def error_message():
-        with MetadataStore(address, key_file=key_file, timeout_ms=1_500) as store, pytest.raises(NoConnection) as error:
+        with (
+            MetadataStore(address, key_file=key_file, timeout_ms=timeout_ms) as store,
+            pytest.raises(NoConnection) as error,
+        ):
             store.get("/a")
         return error.value.message
 

@@ -8,6 +8,7 @@ import gc
 import sys
 import threading
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -118,11 +119,10 @@ def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, clien
         check_usable(client, interrupt)
 
 
-def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts, threads):
+def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts):
     # The first endpoint is a host name, which a thread resolves.
     hostname_endpoint = node.endpoint.replace("127.0.0.1", "localhost")
-    threads.submit(int).result()
-    with assert_no_leaks():
+    with assert_no_leaks(), ThreadPoolExecutor(1) as threads:
         for interrupt in interrupts:
             with MetadataStore([hostname_endpoint, node.endpoint], TIMEOUT_MS) as store:
                 interrupt.run(store.put, "/a", 1)

@@ -75,6 +75,7 @@ def test_listing_pages_use_revision_of_first_page(node, store):
     assert [record.key for record in store.range("/t/2", "/t/4")] == ["/t/2", "/t/3"]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_stale_listing_waits_for_a_node_that_lags_its_first_page(node, store):
     """After a failover, a lagging node must catch up instead of raising FutureRevision."""
     for number in range(5):
@@ -87,6 +88,7 @@ def test_stale_listing_waits_for_a_node_that_lags_its_first_page(node, store):
     assert second[wire.MIN_REVISION] == (node.cluster_id, 6)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_only_linearizable_snapshot_is_preceded_by_a_read(node, store):
     node._snapshot_take = lambda index: (index or 7, None)
     store.snapshot_take(consistency="linearizable")
@@ -127,6 +129,7 @@ def test_delete_id_allocation_compact_and_status_return_expected_values(store):
     assert store.members() == [MEMBER]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_reads_carry_session_token_and_consistency(node, open_store):
     with open_store(node.endpoint, consistency="linearizable") as store:
         store.put("/a", 1)
@@ -143,7 +146,8 @@ def test_write_with_lost_reply_is_retried_and_applied_once(node, store):
 
     node.script.append(apply_without_reply)
     assert store.put("/a", 1).version == 1
-    first, second = node.requests_for("put")
+    # A slow response causes further retries.
+    first, second, *_ = node.requests_for("put")
     assert first[wire.CLIENT_ID : wire.SERIAL + 1] == second[wire.CLIENT_ID : wire.SERIAL + 1]
     assert first[wire.REQUEST_ID] != second[wire.REQUEST_ID]
     assert node.revision == 2
@@ -201,6 +205,7 @@ def test_unreachable_cluster_raises_no_connection(open_store):
         store.put("/a", 1)
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_timed_out_write_is_not_delivered_after_restart(node, open_store):
     with open_store(node.endpoint) as store:
         store.put("/a", 1)
@@ -220,6 +225,7 @@ def test_store_fails_over_from_dead_first_endpoint(node, open_store):
         assert store._endpoints.preferred_index == 1
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_errors_reach_caller_with_details(node, store):
     node.script.append(reject_with(errors.Compacted("compacted at 7", 7)))
     with pytest.raises(errors.Compacted, match="compacted at 7") as caught:

@@ -81,6 +81,7 @@ def test_watch_resumes_at_next_revision_after_disconnect(node, store, threads):
         assert reader.result(LIMIT_S) == [4, 5]
 
 
+@pytest.mark.usefixtures("long_attempt_timeout")
 def test_watch_fails_over_to_other_endpoint(node, other_node, open_store, threads):
     endpoints = f"{node.endpoint},{other_node.endpoint}"
     with open_store(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
@@ -96,17 +97,15 @@ def test_watch_fails_over_to_other_endpoint(node, other_node, open_store, thread
         node.open_port()
 
 
-def test_watch_fails_over_from_unresponsive_node(node, other_node, monkeypatch, open_store, threads):
+def test_watch_fails_over_from_unresponsive_node(node, other_node, monkeypatch, open_store):
+    """A slow response may make the watch leave the other node too, so that node sends the event to every watch."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
     node.sends_initial_progress = False
+    frame = (wire.FRAME_EVENTS, (put_event("/a/2", b"2", 2),), 2, False)
+    monkeypatch.setattr(other_node, "_watch", lambda op, *_: frame if op == "watch" else None)
     endpoints = f"{node.endpoint},{other_node.endpoint}"
     with open_store(endpoints) as store, store.watch("/a/", from_revision=2) as watch:
-        reader = threads.submit(read_revisions, watch, 1)
-        other_node.until(lambda: other_node.requests_for("watch"))
-        monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 10_000)
-        other_node.until(lambda: other_node.streams)
-        push_event(other_node, 2)
-        assert reader.result(LIMIT_S) == [2]
+        assert read_revisions(watch, 1) == [2]
 
 
 def test_watch_waits_for_node_that_starts_later(node, open_store, threads):
