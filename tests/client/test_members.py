@@ -55,6 +55,16 @@ def test_member_change_timeout_raises_uncertain_naming_what_it_waited_for(store,
         store.add_member("h:1", timeout_ms=800)
 
 
+@pytest.mark.parametrize("error", [errors.Overloaded, errors.Timeout, errors.NotLeader])
+def test_transient_poll_error_does_not_hide_what_change_waited_for(store, node, error):
+    """The last poll may have so little time that the client itself raises Overloaded."""
+    store.status()
+    node.member_change_waits.append(("catching up", 7, 700))
+    node.script.extend([OK, *[error("try again")] * 1_000])
+    with pytest.raises(errors.Uncertain, match="not done within 1000 ms: host3:7650: catching up"):
+        store.add_member("h:1", timeout_ms=1_000)
+
+
 def test_member_change_without_response_is_uncertain(store, node):
     node.script.extend([DROP] * 100)
     with pytest.raises(errors.Uncertain, match="no response to change_members"):

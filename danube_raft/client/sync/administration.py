@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from danube_raft.client.core import operation
-from danube_raft.client.core.call import uncertain_member_change_error
+from danube_raft.client.core.call import RETRYABLE_ERRORS, uncertain_member_change_error
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -27,7 +27,6 @@ from danube_raft.client.value import JSON
 from danube_raft.errors import (
     ClusterIdMismatch,
     NoConnection,
-    NoLeader,
     PermissionDenied,
     Rejected,
     Uncertain,
@@ -271,7 +270,7 @@ class Administration(StoreBase):
             request = operation.change_members(op)
             try:
                 call = self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
-            except (NoConnection, NoLeader, ClusterIdMismatch, Uncertain) as error:
+            except (*RETRYABLE_ERRORS, NoConnection, ClusterIdMismatch) as error:
                 # The leader may change during the wait. A node that has started to join continues with the next leader.
                 change_may_have_started |= isinstance(error, Uncertain)
             except Rejected as error:
