@@ -241,12 +241,13 @@ def test_sys_exit_in_listener_does_not_release_other_locks(danube_store):
     """SystemExit must not stop the background thread, which renews all locks."""
     was_notified = threading.Event()
 
-    def exit_in_listener(_state):
-        was_notified.set()
+    def exit_in_listener(state):
+        if state is State.LOST:  # a slow renewal is reported first, as SUSPENDED
+            was_notified.set()
         sys.exit(1)
 
     with danube_store.lock("/locks/a") as other_lock:
-        with pytest.raises(errors.LeaseNotFound), danube_store.lease(ttl_ms=300) as lease:
+        with pytest.raises(errors.LeaseNotFound), danube_store.lease(ttl_ms=3_000) as lease:
             lease.add_listener(exit_in_listener)
             danube_store.lease_revoke(lease)
             assert was_notified.wait(LIMIT_S)
