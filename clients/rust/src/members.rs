@@ -215,7 +215,10 @@ impl Client {
                 }
                 // The leader may change in the meantime. A joining node continues with the new leader.
                 Err(Error::Uncertain(_)) if last_progress.is_some() => may_have_started = true,
-                Err(Error::Rejected(Reason::NoConnection | Reason::NoLeader, _)) if last_progress.is_some() => {}
+                Err(Error::Rejected(
+                    Reason::NoConnection | Reason::NoLeader | Reason::Overloaded | Reason::Timeout,
+                    _,
+                )) if last_progress.is_some() => {}
                 Err(error) if may_have_started => return Err(uncertain_membership_change(error)),
                 Err(error) => return Err(error),
             }
