@@ -188,6 +188,8 @@ LARGE_READ = when().then(Key("/visited").put(True), Prefix("/many/").get())
 ALARM = Request("alarm", (1, "nospace", False), tuple)
 """Only the etcd port sends this operation, so the client has no method for it."""
 REMEDY = "use the version that the other nodes run"
+DOWNGRADE_REMEDIES = (REMEDY, "start the version of danube-raft that wrote it, or a later one")
+"""An old release rejects either a log entry or, if the node has taken a snapshot since, that snapshot."""
 CHANGE_MS = 60_000
 BUSY_TIMEOUT_MS = 30_000
 """The request timeout while nodes restart under load. An election on a busy machine can outlast the default."""
@@ -466,7 +468,7 @@ def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(load_re
         check_digests(cluster)
 
         assert not list(first.data_dir.glob("snapshots/*.snap"))
-        assert check_downgrade_rejected(first, old_release).endswith(REMEDY)
+        assert check_downgrade_rejected(first, old_release).endswith(DOWNGRADE_REMEDIES)
         first.release = CHECKOUT.variables
         first.start()
         check_digests(cluster)
@@ -608,5 +610,5 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
                 with pytest.raises(InvalidArgument):
                     store.put(f"/danube-raft/users/{name}", ADMIN_RECORD)
             assert not store.whoami()["admin"]
-        assert check_downgrade_rejected(first, old_release).endswith(REMEDY)
+        assert check_downgrade_rejected(first, old_release).endswith(DOWNGRADE_REMEDIES)
         check_new_node(cluster, late_node, old_release, threads)

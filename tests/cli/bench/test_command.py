@@ -119,7 +119,10 @@ def test_interrupted_benchmark_deletes_its_keys_after_the_last_put(run_fake, nod
     result = run_bench(run_fake, "put", "--total", "1000000")
     assert (result.code, result.out, result.err) == (130, "", "")
     assert node.records == {}
-    assert [request[wire.OP] for request in node.requests][-4:] == ["delete"] * 3 + ["delete_prefix"]
+    # Each connection sends its delete after its own puts, but the connections are not ordered among themselves.
+    operations = [request[wire.OP] for request in node.requests]
+    assert [operation for operation in operations if operation != "put"][-4:] == ["delete"] * 3 + ["delete_prefix"]
+    assert operations[-2:] == ["delete", "delete_prefix"]
 
 
 def test_failed_cleanup_warns_with_the_delete_command(run_fake, node):

@@ -311,6 +311,8 @@ def test_interrupt_propagates_unchanged_when_no_thread_can_start(real_client):
 
     with real_client.lock("/held"):
         waiter = real_client.lock("/held")
+        # The finalizers of earlier tests' clients need threads.
+        gc.collect()
         # No thread can start with a stack that exceeds the address space.
         stack_size = threading.stack_size(1 << 60)
         try:
