@@ -109,6 +109,9 @@ class Config:
     expect_data: bool = setting(BOOTSTRAP, False,
         doc="Fail to start if `data_dir` is empty. This protects against starting before the data volume is mounted. "
             "Enable it after the first start of the node.")
+    convert_etcd_data: bool = setting(BOOTSTRAP, False,
+        doc="Convert the data of a stopped etcd member in `data_dir`, together with the nodes that replace the other "
+            "members. If false, a new node rejects a directory that holds etcd's data.")
     cluster_key_file: str = setting(SECURITY, "",
         doc="File that contains the cluster key, which must be the same on every node. Generate it with `danube-raft "
             "key new`. If empty, the Raft and client ports use neither authentication nor encryption.")
