@@ -161,7 +161,7 @@ def _check_etcd_settings(config: Config) -> None:
         server_context(config)
     host = split_address("etcd_listen", config.etcd_listen)[0]
     _require(
-        not config.cluster_key_file or has_certificate or config.etcd_plaintext_passwords or is_loopback(host),
+        not config.has_cluster_key or has_certificate or config.etcd_plaintext_passwords or is_loopback(host),
         f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must "
         "authenticate: set etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, "
         "or etcd_plaintext_passwords on a trusted network",
@@ -191,7 +191,7 @@ def _check_addresses(config: Config) -> None:
         _check_etcd_settings(config)
     for name, address in listen_addresses.items():
         _require(
-            config.insecure or config.cluster_key_file or is_loopback(split_address(name, address)[0]),
+            config.insecure or config.has_cluster_key or is_loopback(split_address(name, address)[0]),
             f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
             "insecure: true to give everyone on the network full access",
         )

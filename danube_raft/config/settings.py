@@ -105,7 +105,7 @@ class Config:
             "empty, a new node starts a single-node cluster.")
     join: bool = setting(BOOTSTRAP, False,
         doc="Join the cluster of `seed_nodes` automatically if `data_dir` is empty, without waiting for `danube-raft "
-            "members add`. Has no effect if `cluster_key_file` is set.")
+            "members add`. Has no effect with a cluster key.")
     expect_data: bool = setting(BOOTSTRAP, False,
         doc="Fail to start if `data_dir` is empty. This protects against starting before the data volume is mounted. "
             "Enable it after the first start of the node.")
@@ -114,7 +114,35 @@ class Config:
             "members. If false, a new node rejects a directory that holds etcd's data.")
     cluster_key_file: str = setting(SECURITY, "",
         doc="File that contains the cluster key, which must be the same on every node. Generate it with `danube-raft "
-            "key new`. If empty, the Raft and client ports use neither authentication nor encryption.")
+            "key new`. Without it or `raft_cert_file`, the Raft and client ports use neither authentication nor "
+            "encryption.")
+    raft_cert_file: str = setting(SECURITY, "",
+        doc="TLS certificate of the Raft port, as an alternative to `cluster_key_file`. The nodes generate the cluster "
+            "key, deliver it to each other over mutual TLS, and store it in `data_dir`.")
+    raft_key_file: str = setting(SECURITY, "",
+        doc="Private key of the certificate in `raft_cert_file`. If empty, the private key is read from the "
+            "certificate file.")
+    raft_ca_file: str = setting(SECURITY, "",
+        doc="CA certificates that verify the certificates of other nodes. If empty, the system's CAs are used.")
+    raft_client_cert_file: str = setting(SECURITY, "",
+        doc="TLS certificate with which this node connects to other nodes. If empty, `raft_cert_file` is used.")
+    raft_client_key_file: str = setting(SECURITY, "",
+        doc="Private key of the certificate in `raft_client_cert_file`. If empty, the private key is read from the "
+            "certificate file.")
+    raft_crl_file: str = setting(SECURITY, "",
+        doc="Certificate revocation list for the certificates of other nodes, in DER or PEM format.")
+    raft_allowed_cns: str = setting(SECURITY, "",
+        doc="Comma-separated common names, one of which the certificate of another node must have. If empty, any "
+            "common name is accepted.")
+    raft_allowed_hostnames: str = setting(SECURITY, "",
+        doc="Comma-separated host names or IP addresses, for one of which the certificate of another node must be "
+            "valid. If empty, any name is accepted.")
+    raft_skip_client_san: bool = setting(SECURITY, False,
+        doc="Accept the certificate of a connecting node even if it is not valid for the connection's source address, "
+            "as is necessary behind NAT.")
+    raft_auto_tls: bool = setting(SECURITY, False,
+        doc="Deliver the cluster key over TLS without certificates, unless `raft_cert_file` is set. This prevents "
+            "eavesdropping, but does not authenticate the nodes.")
     insecure: bool = setting(SECURITY, False,
         doc="Allow listening on non-loopback addresses without a cluster key. Anyone who can reach the node then has "
             "full access.")
@@ -353,10 +381,20 @@ class Config:
         return bool(self.history_retention_ms or self.history_retention_revisions)
 
     @property
+    def has_key_delivery(self) -> bool:
+        """Whether the nodes generate the cluster key and deliver it to each other over TLS."""
+        return bool(self.raft_cert_file or self.raft_auto_tls)
+
+    @property
+    def has_cluster_key(self) -> bool:
+        """Whether the Raft and client ports use a cluster key, from a file or from key delivery."""
+        return bool(self.cluster_key_file) or self.has_key_delivery
+
+    @property
     def is_exposed(self) -> bool:
         """Whether other hosts can reach the client port or the Raft port without an access key."""
         hosts = [split_address(name, getattr(self, name))[0] for name in ("raft_listen", "client_listen")]
-        return not self.cluster_key_file and not all(map(is_loopback, hosts))
+        return not self.has_cluster_key and not all(map(is_loopback, hosts))
 
     def snapshot_timeout_ms(self, state_bytes: int) -> int:
         """The time after which a snapshot or digest of a state of this size is aborted."""

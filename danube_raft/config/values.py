@@ -44,6 +44,12 @@ _TRUE_WORDS, _FALSE_WORDS = (
 PATH_SETTINGS = (
     "data_dir",
     "cluster_key_file",
+    "raft_cert_file",
+    "raft_key_file",
+    "raft_ca_file",
+    "raft_client_cert_file",
+    "raft_client_key_file",
+    "raft_crl_file",
     "backup_dir",
     "backup_recipients_file",
     "etcd_cert_file",

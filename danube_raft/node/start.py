@@ -171,7 +171,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         identity = data_dir.read_identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
         log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
-        if not config.cluster_key_file:
+        if not config.has_cluster_key:
             log.info(
                 "this node has no cluster key: any client that can connect to %s can read and modify all data",
                 config.client_listen,

@@ -76,8 +76,8 @@ class Bootstrap(Handler):
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
-        self._seeds = Seeds(config.seed_nodes, self._own_member, bool(config.cluster_key_file), config.raft_listen)
-        self._should_join = config.join and not config.cluster_key_file
+        self._seeds = Seeds(config.seed_nodes, self._own_member, config.has_cluster_key, config.raft_listen)
+        self._should_join = config.join and not config.has_cluster_key
         self._founding_record: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._prepare_init_acked_ids: set[int] = set()

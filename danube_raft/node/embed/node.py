@@ -97,7 +97,7 @@ class Node:
         After the node stops, the handle reports an unknown leader. If the node has a cluster key, `key` and `key_file`
         select the access key, as in `MetadataStore`.
         """
-        if not self.config.cluster_key_file:
+        if not self.config.has_cluster_key:
             key, key_file = None, ""
         return LeadershipHandle(self.endpoint, key=key, key_file=key_file)
 
