@@ -44,6 +44,7 @@ from .diagnostics import doctor, top
 from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
 from .migrate.command import import_
 from .options import (
+    DataDirOption,
     EndpointsOption,
     GlobalOptions,
     KeyFileOption,
@@ -116,6 +117,7 @@ def _read_env_variable(name: str) -> str | None:
 def root(
     ctx: typer.Context,
     endpoints: EndpointsOption = None,
+    data_dir: DataDirOption = None,
     output: OutputOption = None,
     timeout: TimeoutOption = None,
     key_file: KeyFileOption = None,
@@ -143,11 +145,13 @@ def root(
     """
     del version  # its callback has printed it
     ctx.obj = GlobalOptions(
-        endpoints or _read_env_variable("DANUBE_RAFT_ENDPOINTS"),
+        _read_env_variable("DANUBE_RAFT_ENDPOINTS"),
         output or _read_env_variable("DANUBE_RAFT_OUTPUT"),
         timeout or _read_env_variable("DANUBE_RAFT_TIMEOUT"),
         key_file,
-    )
+    ).override({"endpoints": endpoints or None, "data_dir": data_dir})
+    if data_dir is not None and ctx.invoked_subcommand == "cluster":
+        raise typer.BadParameter("`cluster` does not use --data-dir")
     require_subcommand(ctx)
 
 

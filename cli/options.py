@@ -1,10 +1,11 @@
 """Options that several commands share, and the construction of the client from them.
 
-`--endpoints`, `--key-file`, `--output` and `--timeout` are accepted before or after the command: `danube-raft --output
-json get k` equals `danube-raft get k --output json`. The order of precedence is the option after the command, the
-option before it, the environment variable, and the default. Only the options before the command read the environment,
-because a variable would otherwise override an explicit option. Without `--key-file`, the client looks for an access key
-itself.
+`--endpoints`, `--data-dir`, `--key-file`, `--output` and `--timeout` are accepted before or after the command:
+`danube-raft --output json get k` equals `danube-raft get k --output json`. The order of precedence is the option after
+the command, the option before it, the environment variable, and the default. Only the options before the command read
+the environment, because a variable would otherwise override an explicit option. Without `--key-file`, the client looks
+for an access key itself. `--data-dir` replaces `--endpoints`. It has no environment variable, because
+`DANUBE_RAFT_DATA_DIR` is a node's.
 
 A command decorated with `with_settings` has these options and receives the merged `Settings` as its first argument.
 A command decorated with `with_node_settings` has `--config`, `--set` and flags for the settings of a node.
@@ -66,6 +67,15 @@ def timeout_option(default: str) -> Any:
 
 EndpointsOption = Annotated[
     str | None, option_without_env("HOST:PORT,...", f"Client addresses of the nodes. [default: {DEFAULT_ENDPOINTS}]")
+]
+DataDirOption = Annotated[
+    str | None,
+    option_without_env(
+        "DIR",
+        "Connect as an admin to the node that runs on this data directory, instead of to --endpoints. The node must "
+        "have been started with etcd's flags or with --client-listen local.",
+        "--data-dir",
+    ),
 ]
 KeyFileOption = Annotated[
     str | None,
@@ -139,8 +149,11 @@ ConsistencyOption = Annotated[
 ADDRESS_METAVAR = "HOST:PORT"
 SETTING_FLAGS = {
     "data_dir": ("DIR", "Directory that holds all data of the node."),
-    "raft_listen": (ADDRESS_METAVAR, "Address on which to listen for other nodes."),
-    "client_listen": (ADDRESS_METAVAR, "Address on which to listen for clients."),
+    "raft_listen": (ADDRESS_METAVAR, "Address on which to listen for other nodes, or several separated by commas."),
+    "client_listen": (
+        ADDRESS_METAVAR,
+        "Address on which to listen for clients, or local for only a Unix socket in the data directory.",
+    ),
     "raft_advertise": (ADDRESS_METAVAR, "Address that other nodes use to reach this node."),
     "client_advertise": (ADDRESS_METAVAR, "Address that clients use to reach this node."),
     "seed_nodes": (
@@ -227,6 +240,14 @@ class GlobalOptions(NamedTuple):
     output: str | None = None
     timeout: str | None = None
     key_file: str | None = None
+    data_dir: str | None = None
+
+    def override(self, options: dict[str, str | None]) -> GlobalOptions:
+        """Apply the options of the next level of precedence. Raises typer.BadParameter."""
+        options = {name: value for name, value in options.items() if value is not None}
+        if "endpoints" in options and "data_dir" in options:
+            raise typer.BadParameter("--data-dir and --endpoints are mutually exclusive")
+        return self._replace(**({"data_dir": None} if "endpoints" in options else {}) | options)
 
 
 @dataclass(frozen=True)
@@ -272,6 +293,7 @@ def with_settings(
     """
     shared_options: dict[str, Any] = {
         "endpoints": EndpointsOption,
+        "data_dir": DataDirOption,
         "output": OutputOption,
         "timeout": Annotated[str | None, timeout_option(timeout)],
         "key_file": KeyFileOption,
@@ -282,11 +304,10 @@ def with_settings(
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
             root_context = ctx.find_root()
-            command_options = {name: options.pop(name) for name in option_names}
-            root_context.obj = root_context.obj._replace(
-                **{name: value for name, value in command_options.items() if value is not None}
-            )
+            root_context.obj = root_context.obj.override({name: options.pop(name) for name in option_names})
             if ctx.invoked_subcommand is None:
+                if "data_dir" not in option_names:
+                    _reject_global_data_dir(ctx)
                 command(_resolve_settings(root_context.obj, timeout), **options)
 
         return _with_options(run, command, {name: shared_options[name] for name in option_names})
@@ -305,12 +326,20 @@ def with_node_settings(*setting_names: str) -> Callable[[Callable[..., None]], C
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
-            del ctx
+            _reject_global_data_dir(ctx)
             command({name: options.pop(name) for name in extra_options}, **options)
 
         return _with_options(run, command, extra_options)
 
     return decorate
+
+
+def _reject_global_data_dir(ctx: typer.Context) -> None:
+    """Fail instead of ignoring `--data-dir`, because the command would then use another directory."""
+    if ctx.find_root().obj.data_dir is not None:
+        raise typer.BadParameter(
+            "--data-dir before the command selects a running node, which this command does not use"
+        )
 
 
 def _setting_annotation(name: str) -> Any:
@@ -353,8 +382,13 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     if timeout_ms > TIMEOUT_MAX_MS:
         raise typer.BadParameter(f"--timeout {timeout!r} is longer than {TIMEOUT_MAX_MS} ms")
     _warn_about_misspelled_variables()
+    endpoints = options.endpoints or DEFAULT_ENDPOINTS
+    if options.data_dir is not None:
+        from .local_node import find_local_endpoint
+
+        endpoints = find_local_endpoint(options.data_dir)
     return Settings(
-        options.endpoints or DEFAULT_ENDPOINTS,
+        endpoints,
         None if output is None else FORMATS[output],
         timeout_ms,
         options.key_file,

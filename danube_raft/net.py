@@ -1,4 +1,4 @@
-"""TCP helpers for clients and nodes: host name resolution and dead peer detection.
+"""Socket helpers for clients and nodes: host name resolution, dead peer detection and Unix socket paths.
 
 ZeroMQ would resolve a name on the I/O thread that serves other connections, for only one of IPv4 and IPv6, and would
 try only the first address. It is therefore given only literal addresses, which `resolve_in_background` provides.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import itertools
+import os
 import re
 import selectors
 import socket
@@ -20,6 +21,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmq
@@ -33,7 +35,13 @@ SLOW_LOOKUP_S = 0.5
 SOCKET_RETRY_S = 0.1
 """Delay before a thread retries opening a socket."""
 
+UNIX_PREFIX = "unix:"
+"""An endpoint with this prefix is the path of a Unix socket."""
+SOCKET_PATH_MAX_BYTES = 107
+
 _resolver_ids = itertools.count()
+_descriptor_by_directory: dict[tuple[int, int], int] = {}
+"""Open directories by device and inode. They stay open, because ZeroMQ uses a path later, in another thread."""
 
 _HOST_NAME = re.compile(r"[a-z0-9][a-z0-9._-]*", re.IGNORECASE | re.ASCII)
 
@@ -62,6 +70,30 @@ def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, interval_s)
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, 2)
     zmq_socket.setsockopt(zmq.TCP_MAXRT, timeout_ms)
+
+
+def is_unix_endpoint(endpoint: str) -> bool:
+    """Whether `endpoint` is `unix:/PATH`. The slash distinguishes it from a host named `unix`."""
+    return endpoint.startswith(UNIX_PREFIX + "/")
+
+
+def ipc_url(endpoint: str) -> str:
+    """Return ZeroMQ's address for `unix:/PATH`. Raises OSError.
+
+    A regular file at the path contains the real path of the socket, because a file system without sockets has no
+    symbolic links either. A path that does not fit in a socket address is replaced by a path through /proc.
+    """
+    path = Path(endpoint.removeprefix(UNIX_PREFIX))
+    if path.is_file():
+        with path.open("rb") as file:
+            path = Path(os.fsdecode(file.readline(4_096).partition(b"\0")[0]))
+    if len(str(path)) <= SOCKET_PATH_MAX_BYTES and str(path).isascii():
+        return f"ipc://{path}"
+    directory_stat = path.parent.stat()
+    directory_id = directory_stat.st_dev, directory_stat.st_ino
+    if directory_id not in _descriptor_by_directory:
+        _descriptor_by_directory[directory_id] = os.open(path.parent, os.O_RDONLY)
+    return f"ipc:///proc/self/fd/{_descriptor_by_directory[directory_id]}/{path.name}"
 
 
 def is_ip_address(address: str) -> bool:

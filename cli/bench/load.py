@@ -29,7 +29,7 @@ from danube_raft.client.core.link import open_context, open_dealer, poll_timeout
 from danube_raft.client.core.watch_protocol import PROBE_INTERVAL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import gc_paused
-from danube_raft.net import describe_dns_failures, is_ip_address, resolve
+from danube_raft.net import describe_dns_failures, ipc_url, is_ip_address, is_unix_endpoint, resolve
 from danube_raft.wire import client as wire
 from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, WireReply
 from danube_raft.wire.codec import pack
@@ -170,14 +170,17 @@ class LoadGenerator:
         self.sockets: list[zmq.Socket[bytes]] = []
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(self.close)
-            addresses = [endpoint if is_ip_address(endpoint) else resolve(endpoint) for endpoint in endpoints]
+            addresses = [
+                endpoint if is_ip_address(endpoint) or is_unix_endpoint(endpoint) else resolve(endpoint)
+                for endpoint in endpoints
+            ]
             for index in range(connections):
                 endpoint, address = endpoints[index % len(endpoints)], addresses[index % len(endpoints)]
                 if not address:
                     raise NoConnection(describe_dns_failures([endpoint]) or f"cannot connect to {endpoint}")
                 self.sockets.append(open_dealer(self._context, keyring.key_for_endpoint(endpoint)))
                 self.sockets[-1].ipv6 = address.startswith("[")
-                self.sockets[-1].connect(f"tcp://{address}")
+                self.sockets[-1].connect(ipc_url(address) if is_unix_endpoint(address) else f"tcp://{address}")
             self._wait_connected(endpoints)
             cleanup.pop_all()
 

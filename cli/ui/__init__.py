@@ -28,7 +28,7 @@ from ..options import Settings, option_without_env, with_settings
 from ..output import print_line
 
 
-@with_settings("endpoints", "timeout", "key_file", timeout=DIAGNOSTICS_TIMEOUT)
+@with_settings("endpoints", "data_dir", "timeout", "key_file", timeout=DIAGNOSTICS_TIMEOUT)
 def ui(
     settings: Settings,
     port: Annotated[int, option_without_env("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)] = 0,

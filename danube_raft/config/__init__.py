@@ -6,13 +6,21 @@ file.py          parses the YAML file
 values.py        parses a single value: `10s`, `64MiB`, `~/data`
 variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
+native_ports.py  validates the addresses of the Raft port and the client port
 certificates.py  the TLS context of the etcd port
 addresses.py     parses `host:port`
 """
 
 from __future__ import annotations
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, is_address, is_loopback, split_address
+from danube_raft.config.addresses import (
+    WILDCARD_HOSTS,
+    are_member_addresses,
+    is_address,
+    is_loopback,
+    split_address,
+    split_listen_address,
+)
 from danube_raft.config.checks import SEEDS_MAX
 from danube_raft.config.settings import (
     FRAME_OVERHEAD_BYTES,
@@ -34,6 +42,7 @@ __all__ = [
     "SEEDS_MAX",
     "WILDCARD_HOSTS",
     "Config",
+    "are_member_addresses",
     "is_address",
     "is_loopback",
     "load",
@@ -41,5 +50,6 @@ __all__ = [
     "scale_snapshot_limit",
     "setting_descriptions",
     "split_address",
+    "split_listen_address",
     "unknown_variable_warnings",
 ]

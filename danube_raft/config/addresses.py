@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import ipaddress
+from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 
 WILDCARD_HOSTS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be rejected
+
+LOCAL = "local"
+"""The value of `client_listen` that replaces the TCP port with a Unix socket in the data directory."""
+RUN_DIR = "run"
+"""Subdirectory of the data directory for the socket files of a running node."""
+LOCAL_SOCKET_NAME = "clients"
 
 _INVALID_HOST_CHARS = frozenset("/, @<>(){}$'\"")
 """Characters that indicate a URL, a list, quotes, or an unexpanded placeholder."""
@@ -26,6 +33,24 @@ def is_address(address: str) -> bool:
         return split_address("", address)[0] not in WILDCARD_HOSTS
     except ConfigInvalid:
         return False
+
+
+def are_member_addresses(raft_address: str, client_address: str) -> bool:
+    """Whether a member of a cluster of several nodes may have these addresses. It may have no client address."""
+    return is_address(raft_address) and (not client_address or is_address(client_address))
+
+
+def local_socket_path(data_dir: str | Path) -> Path:
+    """Return the absolute path of the socket on which a node with `client_listen = local` serves clients."""
+    return Path(data_dir, RUN_DIR, LOCAL_SOCKET_NAME).absolute()
+
+
+def split_listen_address(setting_name: str, address: str) -> tuple[str, int]:
+    """Split `host:port`, where port 0 means any free port. Raises ConfigInvalid."""
+    host, _, port = address.rpartition(":")
+    if port == "0" and (host in WILDCARD_HOSTS or is_address(f"{host}:1")):
+        return host, 0
+    return split_address(setting_name, address)
 
 
 def split_address(setting_name: str, address: str) -> tuple[str, int]:

@@ -10,7 +10,8 @@ import stat
 from itertools import combinations
 from pathlib import Path
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address
+from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address, split_listen_address
+from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
@@ -27,9 +28,10 @@ def _require(condition: object, error_message: str) -> None:
 
 def validate_config(config: Config) -> None:
     """Validate the settings as a whole. Raises ConfigInvalid."""
-    _check_seeds(config.seed_nodes)
+    if config.seed_nodes != (config.raft_address,):
+        _check_seeds(config.seed_nodes)
     _require(
-        not config.join or any(seed != config.raft_address for seed in config.seed_nodes),
+        not config.join or has_other_seeds(config),
         "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
     _check_cluster_key(config)
@@ -169,7 +171,8 @@ def _check_etcd_settings(config: Config) -> None:
 
 
 def _check_addresses(config: Config) -> None:
-    for name in ("raft", "client", "etcd") if config.etcd_listen else ("raft", "client"):
+    listeners = check_native_ports(config)
+    for name in ("etcd",) if config.etcd_listen else ():
         listen_address, advertised_address = getattr(config, f"{name}_listen"), getattr(config, f"{name}_advertise")
         host = split_address(f"{name}_listen", listen_address)[0]
         if advertised_address:
@@ -184,16 +187,17 @@ def _check_addresses(config: Config) -> None:
                 f"{name}_listen = {listen_address!r} is a wildcard: set {name}_advertise to the address at which "
                 "this node is reachable",
             )
-    listen_addresses = {"health_listen": config.health_listen} if config.health_listen else {}
-    listen_addresses |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}
+    if config.health_listen:
+        split_address("health_listen", config.health_listen)
+        listeners.insert(0, ("health_listen", config.health_listen))
     if config.etcd_listen:
-        listen_addresses["etcd_listen"] = config.etcd_listen
+        listeners.append(("etcd_listen", config.etcd_listen))
         _check_etcd_settings(config)
-    for name, address in listen_addresses.items():
+    for name, address in listeners:
         _require(
-            config.insecure or config.has_cluster_key or is_loopback(split_address(name, address)[0]),
+            config.insecure or config.has_cluster_key or is_loopback(split_listen_address(name, address)[0]),
             f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
             "insecure: true to give everyone on the network full access",
         )
-    for (name_a, address), (name_b, other_address) in combinations(listen_addresses.items(), 2):
-        _require(address != other_address, f"{name_a} and {name_b} are both {address}")
+    for (name_a, address), (name_b, other_address) in combinations(listeners, 2):
+        _require(address != other_address or address.endswith(":0"), f"{name_a} and {name_b} are both {address}")

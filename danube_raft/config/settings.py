@@ -15,7 +15,7 @@ import json
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
-from danube_raft.config.addresses import is_loopback, split_address
+from danube_raft.config.addresses import LOCAL, is_loopback, local_socket_path, split_address, split_listen_address
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
@@ -91,12 +91,15 @@ class Config:
     data_dir: str = setting(STORAGE, "./danube-data",
         doc="Directory that holds all data of the node. Do not store anything else in it.")
     raft_listen: str = setting(ADDRESSES, "127.0.0.1:7650",
-        doc="Address on which the node listens for other nodes.")
+        doc="Address on which the node listens for other nodes, or a comma-separated list of addresses. A node without "
+            "peers may use port 0, which means any free port.")
     client_listen: str = setting(ADDRESSES, "127.0.0.1:7750",
-        doc="Address on which the node listens for clients of the native protocol.")
+        doc="Address on which the node listens for clients of the native protocol. With `local`, the node listens "
+            "only on a Unix socket in `data_dir`, which gives admin permission to the node's user and root. Commands "
+            "connect to that socket with `--data-dir`.")
     raft_advertise: str = setting(ADDRESSES, "",
-        doc="Address that other nodes use to reach this node. If empty, `raft_listen` is used, which must then not be "
-            "a wildcard address.")
+        doc="Address that other nodes use to reach this node. If empty, the first address of `raft_listen` is "
+            "used, which must then not be a wildcard address. A node without peers may advertise any address.")
     client_advertise: str = setting(ADDRESSES, "",
         doc="Address that clients use to reach this node. If empty, `client_listen` is used, which must then not be a "
             "wildcard address.")
@@ -362,12 +365,32 @@ class Config:
     # fmt: on
 
     @property
+    def raft_listen_addresses(self) -> tuple[str, ...]:
+        return tuple(address.strip() for address in self.raft_listen.split(","))
+
+    @property
     def raft_address(self) -> str:
-        return self.raft_advertise or self.raft_listen
+        return self.raft_advertise or self.raft_listen_addresses[0]
+
+    @property
+    def has_client_port(self) -> bool:
+        """Whether the native protocol is served on a TCP port instead of a Unix socket."""
+        return self.client_listen != LOCAL
 
     @property
     def client_address(self) -> str:
-        return self.client_advertise or self.client_listen
+        """The address that the other members list for this node's clients; empty without a client port."""
+        return (self.client_advertise or self.client_listen) if self.has_client_port else ""
+
+    @property
+    def client_listen_endpoint(self) -> str:
+        """Where the node listens for native clients: `host:port` or `unix:PATH`."""
+        return self.client_listen if self.has_client_port else f"unix:{local_socket_path(self.data_dir)}"
+
+    @property
+    def client_endpoint(self) -> str:
+        """The endpoint for a native client on the node's host."""
+        return self.client_address or self.client_listen_endpoint
 
     @property
     def etcd_url(self) -> str:
@@ -393,7 +416,9 @@ class Config:
     @property
     def is_exposed(self) -> bool:
         """Whether other hosts can reach the client port or the Raft port without an access key."""
-        hosts = [split_address(name, getattr(self, name))[0] for name in ("raft_listen", "client_listen")]
+        hosts = [split_listen_address("raft_listen", address)[0] for address in self.raft_listen_addresses]
+        if self.has_client_port:
+            hosts.append(split_address("client_listen", self.client_listen)[0])
         return not self.has_cluster_key and not all(map(is_loopback, hosts))
 
     def snapshot_timeout_ms(self, state_bytes: int) -> int:

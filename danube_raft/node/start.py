@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft import errors
-from danube_raft.config import Config, split_address, unknown_variable_warnings
+from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
 from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
@@ -138,11 +138,18 @@ def ensure_cluster(
 
 def _check_port_is_free(setting_name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
-    host, port = split_address(setting_name, resolve_listen_address(address))
+    host, port = split_listen_address(setting_name, resolve_listen_address(address))
     try:
         bind_tcp_socket(host, port).close()
     except OSError as error:
         raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
+
+
+def _check_ports_are_free(config: Config) -> None:
+    for address in config.raft_listen_addresses:
+        _check_port_is_free("raft_listen", address)
+    if config.has_client_port:
+        _check_port_is_free("client_listen", config.client_listen)
 
 
 def serve(config: Config, application_pipe: int | None = None) -> int:
@@ -176,8 +183,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
                 "this node has no cluster key: any client that can connect to %s can read and modify all data",
                 config.client_listen,
             )
-        _check_port_is_free("raft_listen", config.raft_listen)
-        _check_port_is_free("client_listen", config.client_listen)
+        _check_ports_are_free(config)
         os.chdir(config.data_dir)
         view = NodeView()
         view.log_relay = log_relay

@@ -112,13 +112,14 @@ def build_handler(
     endpoints[AUTHENTICATOR] = Authenticator(
         listener_zmq_context,
         counters,
-        handler.should_accept_key,
+        lambda key: handler.should_accept_key(port.key_of_connection(key)),
         AUTHENTICATION_FAILURE,
         connection_limit,
-        handler.is_trusted_key,
+        lambda key: handler.is_trusted_key(port.key_of_connection(key)),
     )
     etcd_ipc_address = etcd_address(boot.socket_dir) if runs_in_own_process and boot.config.etcd_listen else ""
-    port = endpoints[CLIENTS] = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, etcd_ipc_address)
+    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, etcd_ipc_address)
+    endpoints[CLIENTS] = port
     endpoints[ConnectionCounter.NAME] = ConnectionCounter(listener_zmq_context, port.socket, counters)
     return handler
 

@@ -212,7 +212,7 @@ def test_frame_limit_below_max_request_size_is_rejected(name):
 def test_invalid_advertise_address_is_rejected(name, address):
     """The address becomes part of the cluster configuration, where a mistake would persist."""
     with pytest.raises(ConfigInvalid, match=f"{name} = "):
-        load(flags={name: address})
+        load(flags={name: address, "seed_nodes": "a:1,b:1"})
 
 
 @pytest.mark.parametrize("address", ["nowhere", "10.0.0.1:7850", "0.0.0.0:7850", "localhost:0"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.net import is_unix_endpoint
 
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
@@ -35,7 +36,7 @@ class Endpoints:
         if not addresses:
             raise InvalidArgument("no endpoint given: expected host:port,host:port")
         for address in addresses:
-            if not isinstance(address, str) or not _is_address(address):
+            if not isinstance(address, str) or not (_is_address(address) or is_unix_endpoint(address)):
                 scheme_hint = ", without a URL scheme" if "://" in str(address) else ""
                 raise InvalidArgument(
                     f"endpoint {address!r}: expected host:port with a port from 1 to 65535{scheme_hint}"
@@ -70,7 +71,12 @@ class Endpoints:
         return is_due
 
     def add_members(self, addresses: Sequence[str]) -> None:
-        """Add the endpoints of discovered members. A new member reuses the index of a removed member."""
+        """Add the endpoints of discovered members. A new member reuses the index of a removed member.
+
+        A client of a Unix socket stays there, because it has no credentials for the other members.
+        """
+        if is_unix_endpoint(self.addresses[0]):
+            return
         known_addresses = list(self.addresses)
         free_indexes = [
             index
@@ -89,8 +95,10 @@ class Endpoints:
 
     @staticmethod
     def parse(endpoints: str | Sequence[str]) -> Endpoints:
-        """Parse `host:port,host:port` or a sequence of `host:port`. Raises InvalidArgument."""
+        """Parse `host:port,host:port` or a sequence of `host:port`, or one `unix:/PATH`. Raises InvalidArgument."""
         if isinstance(endpoints, str):
+            if is_unix_endpoint(endpoints):
+                return Endpoints((endpoints,))
             parts = [part.strip(QUOTES_AND_WHITESPACE) for part in endpoints.split(",")]
             return Endpoints(tuple(part for part in parts if part))
         if not isinstance(endpoints, Sequence) or isinstance(endpoints, bytes | bytearray | memoryview):

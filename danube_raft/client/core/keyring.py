@@ -26,6 +26,7 @@ from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
+from danube_raft.net import is_unix_endpoint
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 
@@ -96,6 +97,8 @@ class Keyring:
 
     def key_for_endpoint(self, endpoint: str) -> CurveKey | None:
         """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
+        if is_unix_endpoint(endpoint):
+            return None
         return self._next_key_by_endpoint.get(endpoint, self._curve_keys[0])
 
     def diagnose_handshake(

@@ -36,7 +36,7 @@ from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
-from danube_raft.net import enable_keepalive, is_ip_address, resolve_in_background
+from danube_raft.net import enable_keepalive, ipc_url, is_ip_address, is_unix_endpoint, resolve_in_background
 
 T = TypeVar("T")
 
@@ -191,9 +191,9 @@ class Link:
         self.endpoint = endpoint
         self._keyring = keyring
         self._curve_key = keyring.key_for_endpoint(endpoint)
-        self._is_resolving = not is_ip_address(endpoint)
+        self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
         self._address = endpoint
-        """The literal address, or an empty string if name resolution failed."""
+        """The literal address, or an empty string if name resolution failed or a socket's directory is inaccessible."""
         self.socket = _Socket()
         self.monitor = _Socket()
         """Receives the result of name resolution, and then the connection's events."""
@@ -233,7 +233,9 @@ class Link:
     def _connect(self) -> None:
         self.socket.ipv6 = self._address.startswith("[")
         try:
-            self.socket.connect(f"tcp://{self._address}")
+            self.socket.connect(ipc_url(self._address) if is_unix_endpoint(self._address) else f"tcp://{self._address}")
+        except OSError:
+            self._address = ""
         except zmq.ZMQError as error:
             self.close()
             raise InvalidArgument(f"endpoint {self.endpoint!r}: {error.strerror}") from None
@@ -261,7 +263,7 @@ class Link:
         if self._is_resolving or not _read_poll_flags(self.monitor) & _POLLIN:
             return None
         event, event_value = _MONITOR_EVENT_STRUCT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
-        if not event & HANDSHAKE_FAILED_EVENTS:
+        if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self.endpoint):
             return None
         zap_status = event_value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
         return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._curve_key, zap_status)

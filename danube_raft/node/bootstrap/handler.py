@@ -30,7 +30,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.config import SEEDS_MAX, Config, is_address
+from danube_raft.config import SEEDS_MAX, Config, are_member_addresses
 from danube_raft.node.boot import requested_founding_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
@@ -226,7 +226,7 @@ class Bootstrap(Handler):
         ):
             return f"the initial configuration must contain only voters, and at most {SEEDS_MAX}"
         for member in members:
-            if not (is_address(member.raft_addr) and is_address(member.client_addr)):
+            if not are_member_addresses(member.raft_addr, member.client_addr):
                 return f"{_describe_member(member)} has an address that other nodes cannot connect to"
         if self._own_member not in members:
             return (
@@ -318,10 +318,15 @@ class Bootstrap(Handler):
         configuration = unpack_configuration(newest_info.configuration)
         has_member_address = any(member.raft_addr == self._own_member.raft_addr for member in configuration.members)
         if not (self._should_join or has_member_address):
+            connection_option = (
+                f"--endpoints {newest_info.client_addr}"
+                if newest_info.client_addr
+                else "--data-dir DIR, on a member's host and with that member's data directory"
+            )
             reason = (
                 f"cluster {newest_info.cluster_id} is already running at {newest_info.raft_addr}, "
                 "and this node is not a member. "
-                f"To add it: danube-raft members add {self._own_member.raft_addr} --endpoints {newest_info.client_addr}"
+                f"To add it: danube-raft members add {self._own_member.raft_addr} {connection_option}"
             )
             return [reason]
         packed_configuration = pack_configuration(Configuration(configuration.members))

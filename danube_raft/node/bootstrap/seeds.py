@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.config import WILDCARD_HOSTS, is_address
+from danube_raft.config import WILDCARD_HOSTS, are_member_addresses
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
 from danube_raft.wire.entry import VOTER, Member
@@ -159,7 +159,7 @@ class Seeds:
             f"{seed.address} (node {info.node_id}) advertises {info.raft_addr!r} and {info.client_addr!r}: waiting for "
             "it to be started with addresses that others can connect to"
             for seed, info in recent_replies
-            if not (is_address(info.raft_addr) and is_address(info.client_addr))
+            if not are_member_addresses(info.raft_addr, info.client_addr)
         ]
         return reasons + self._describe_duplicate_addresses()
 
@@ -195,7 +195,7 @@ class Seeds:
         reasons += [
             f"nodes {_join_with_and(node_ids)} all advertise {address}: waiting for each to have its own {setting}"
             for (setting, address), node_ids in node_ids_by_address.items()
-            if len(node_ids) > 1
+            if address and len(node_ids) > 1
         ]
         return reasons
 

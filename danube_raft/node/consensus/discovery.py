@@ -5,6 +5,7 @@
 - A node that is not yet a member, or whose address has changed, sends Join to all known members until the
   configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over its
   links, which authenticate its node key. Any other node sends it as a probe, because the members do not have its key.
+- A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
 - A removed node learns of its removal from its own log or from another node, and exits.
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
   replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
@@ -18,8 +19,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from danube_raft.config import NEVER, Config
-from danube_raft.errors import RaftStateLost, RemovedFromCluster
+from danube_raft.config import NEVER, Config, is_address
+from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import Boot, reply_to_prepare_init
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
@@ -59,6 +60,7 @@ class Discovery:
             self._identity.key,
             FEATURE_LEVEL,
         )
+        self._is_connectable = is_address(self._config.raft_address)
         self._next_probe_at = self._next_join_due_at = 0
         self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
@@ -75,14 +77,23 @@ class Discovery:
                 )
         return ""
 
+    @property
+    def _has_peers(self) -> bool:
+        return any(member.node_id != self._identity.node_id for member in self._nodes.configuration.members)
+
     def next_timer(self) -> int:
         return min(self._next_probe_at, self._next_join_due_at)
 
     def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
 
-        Raises RemovedFromCluster or RaftStateLost.
+        Raises RemovedFromCluster, RaftStateLost or ConfigInvalid.
         """
+        if not self._is_connectable and self._has_peers:
+            raise ConfigInvalid(
+                f"this node advertises {self._config.raft_address}, to which the other members of its cluster cannot "
+                "connect: advertise the node's host and a fixed port"
+            )
         if core.role != "leader":
             self._raise_if_removed(core)
         self._send_probes(core, now)
@@ -111,7 +122,8 @@ class Discovery:
     def _send_probes(self, core: Core, now: int) -> None:
         known_addresses = set(self._nodes.addresses.values())
         target_addresses = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
-        if not core.leader_id:
+        # The only member has no node to find, and an unrelated node may have taken its previous port.
+        if not core.leader_id and (known_addresses or self._has_peers):
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             target_addresses |= known_addresses | {member.raft_addr for member in members}

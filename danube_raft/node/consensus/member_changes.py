@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from danube_raft.config import NEVER, Config, is_address
+from danube_raft.config import NEVER, Config, are_member_addresses, is_address
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
@@ -70,7 +70,7 @@ class JoiningNode:
 
     def replaced_members(self, core: Core) -> list[Member]:
         """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
-        own_addresses = {self.member.raft_addr, self.member.client_addr}
+        own_addresses = {self.member.raft_addr, self.member.client_addr} - {""}
         return [
             member
             for member in core.configuration.members
@@ -107,7 +107,8 @@ class MemberChanges:
 
     def on_join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
         """Process a Join from a node that is not yet a member, or from a member whose address has changed."""
-        if not (is_address(join.raft_addr) and is_address(join.client_addr)):
+        is_only_member = [member.node_id for member in core.configuration.members] == [sender]
+        if not (is_only_member or are_member_addresses(join.raft_addr, join.client_addr)):
             return
         existing_member = core.configuration.member(sender)
         if existing_member is not None and self._nodes.record_reported_address(sender, join.raft_addr, boot_epoch):
@@ -124,6 +125,8 @@ class MemberChanges:
                 core, existing_member, member._replace(kind=existing_member.kind, key=existing_member.key), now
             )
             return
+        if not is_address(self._config.raft_address):
+            return  # the node could not connect to this leader
         if was_removed(sender, core.configuration):
             return  # a removed ID never rejoins; the node will learn of its removal
         replaced_node_ids = join.replaces

@@ -175,6 +175,11 @@ class MemberRequests:
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
+        if not is_address(self._config.raft_address):
+            raise Rejected(
+                f"this node advertises {self._config.raft_address}, to which a new member cannot connect: restart it "
+                "with its host and a fixed port as its advertised peer address, then add the member"
+            )
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._config.raft_address, None)
         replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
@@ -275,7 +280,7 @@ _PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "
 
 
 def _has_id_or_address(member: Member, text: str) -> bool:
-    return text in (member.raft_addr, member.client_addr, str(member.node_id))
+    return text != "" and text in (member.raft_addr, member.client_addr, str(member.node_id))
 
 
 def _build_response(

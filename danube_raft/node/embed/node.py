@@ -56,8 +56,8 @@ class Node:
 
     @property
     def endpoint(self) -> str:
-        """The node's client address, as `host:port`."""
-        return self.config.client_address
+        """The node's client address, as `host:port`, or as `unix:PATH` with `client_listen="local"`."""
+        return self.config.client_endpoint
 
     def start(self, timeout_s: float = 30.0) -> Self:
         """Start the node, wait until it serves clients, and return it. Entering a `with` block calls this method.

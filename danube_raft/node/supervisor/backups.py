@@ -68,7 +68,7 @@ class BackupScheduler:
         self._worker = BackupWorker(config)
         self._earliest_backup_at = 0.0
         """The monotonic time before which this node takes no further backup."""
-        self._client = LoopbackClient(config.client_listen)
+        self._client = LoopbackClient(config.client_listen_endpoint)
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""

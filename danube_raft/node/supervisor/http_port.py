@@ -70,7 +70,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
                 f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "
                 'its own address, or set health_listen to "" to disable the HTTP port'
             ) from None
-        self.loopback = LoopbackClient(config.client_listen)
+        self.loopback = LoopbackClient(config.client_listen_endpoint)
         self._thread = threading.Thread(target=self._accept, name="danube-raft-health", daemon=True)
         self._thread.start()
 

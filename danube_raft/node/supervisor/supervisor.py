@@ -27,6 +27,7 @@ import zmq
 
 from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
+from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
@@ -46,9 +47,9 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import SystemMemory, read_resource_limits
 from danube_raft.node.system.output import child_stderr_fd
-from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
+from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import drain, monotonic_ms
-from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir
+from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
@@ -209,6 +210,8 @@ class Supervisor:
         identity = boot.identity
         clear_run_dir(self._data_dir.path / RUN_DIR)
         boot = boot._replace(socket_dir=choose_socket_dir(Path(RUN_DIR)))
+        if not self._config.has_client_port and boot.socket_dir != RUN_DIR:
+            redirect_local_socket(Path(RUN_DIR), boot.socket_dir)
         if self._view.log_relay is not None:
             boot = boot._replace(drop_counter_fd=self._view.log_relay.drop_counter_fd)
         self._etcd_process.boot = boot
@@ -399,7 +402,7 @@ class Supervisor:
             self._has_printed_ready_line = True
             config = self._config
             _print_line(
-                f"ready endpoint={config.client_address} raft={config.raft_address} "
+                f"ready endpoint={config.client_endpoint} raft={config.raft_address} "
                 f"node_id={self._view.identity.node_id} data_dir={config.data_dir}"
             )
 

@@ -1,4 +1,8 @@
-"""The client port of a node: the ROUTER socket for clients, and the node's own connection to it."""
+"""The client port of a node: the ROUTER socket for clients, and the node's own connection to it.
+
+With `client_listen = local`, the port is a Unix socket in a directory that only the node's user can enter. The file
+system has then authenticated every client, so the socket uses no CURVE, and its clients are admins.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +12,21 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import zmq
 
-from danube_raft.config import WILDCARD_HOSTS, Config, split_address
+from danube_raft.config import WILDCARD_HOSTS, Config, split_address, split_listen_address
+from danube_raft.config.addresses import LOCAL_SOCKET_NAME, local_socket_path
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.net import (
     can_bind_ipv6,
     describe_dns_failures,
     enable_keepalive,
+    ipc_url,
     is_ip_address,
+    is_unix_endpoint,
     lookup,
     resolve,
     resolve_wildcard,
@@ -96,7 +104,7 @@ def local_address(address: str) -> str:
 
 def resolve_listen_address(address: str) -> str:
     """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
-    host, port = split_address("", address)
+    host, port = split_listen_address("", address)
     if host in WILDCARD_HOSTS:
         return f"{resolve_wildcard(host)}:{port}"
     if is_ip_address(address):
@@ -104,8 +112,8 @@ def resolve_listen_address(address: str) -> str:
     return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
 
 
-def listen(socket: zmq.Socket[bytes], address: str) -> None:
-    """Bind to a TCP address, which may contain a host name. Raises PortInUse."""
+def listen(socket: zmq.Socket[bytes], address: str) -> str:
+    """Bind to a TCP address, which may contain a host name. Returns the endpoint for `rebind`. Raises PortInUse."""
     address = resolve_listen_address(address)
     dns_failure = describe_dns_failures([address])
     socket.ipv6 = address.startswith("[")
@@ -117,17 +125,15 @@ def listen(socket: zmq.Socket[bytes], address: str) -> None:
             f"cannot listen on {address}: {dns_failure or error.strerror or error}; "
             "free the port or correct the address"
         ) from None
+    return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
-def rebind(socket: zmq.Socket[bytes]) -> None:
-    """Close all connections to a port, and listen at the same address again. Raises PortInUse.
+def rebind(socket: zmq.Socket[bytes], address: str) -> None:
+    """Close all connections to an endpoint that `listen` returned, and listen there again. Raises PortInUse.
 
     This avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while more of its
     messages are pending than the port's queue can hold, libzmq aborts the process that reads them.
     """
-    address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
-    if not address:
-        return
     # Unbinding also closes the accepted connections.
     socket.unbind(address)
     deadline = time.monotonic() + UNBIND_TIMEOUT_S
@@ -144,6 +150,17 @@ def rebind(socket: zmq.Socket[bytes]) -> None:
                 address,
             )
             return
+
+
+def _make_private_dir(directory: Path) -> None:
+    """Create a directory for this user alone, or revoke the access that others have to it. Raises OSError.
+
+    The umask is not enough, because a default ACL overrides it, and Kubernetes opens a volume's files to its `fsGroup`.
+    A file system with fixed modes rejects or ignores the change, but it has no sockets either (`socket_dir.py`).
+    """
+    directory.mkdir(mode=0o700, exist_ok=True)
+    if directory.stat().st_mode & 0o077 and not (directory / LOCAL_SOCKET_NAME).is_file():
+        directory.chmod(0o700)
 
 
 class ClientPort:
@@ -174,11 +191,19 @@ class ClientPort:
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self.socket.rcvhwm = RECEIVE_QUEUE_MAX
         self.socket.sndhwm = config.client_queue_max_messages
-        self._address = config.client_listen
+        self._config = config
+        self._tcp_endpoint = ""
+        """Empty until the port listens, and with `client_listen = local`."""
+        self._local_client_key = "" if keys is None or config.has_client_port else min(keys.admin_keys)
+        """The public key for a connection without CURVE, which only the Unix socket accepts."""
         self._etcd_ipc_address = etcd_ipc_address
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
+
+    def key_of_connection(self, public_key: str) -> str:
+        """Return the key whose permissions a connection has. `public_key` is empty for a connection without CURVE."""
+        return public_key or self._local_client_key
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
@@ -191,7 +216,9 @@ class ClientPort:
             self._counters["client_frames_refused"] += 1
             return ()
         body = frames.pop()
-        return (FromClient(tuple(frames), body, public_key, last_frame.get(_SOURCE_FD_OPTION)),)
+        return (
+            FromClient(tuple(frames), body, public_key or self._local_client_key, last_frame.get(_SOURCE_FD_OPTION)),
+        )
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
@@ -223,13 +250,26 @@ class ClientPort:
     def _start_listening(self) -> None:
         if self._etcd_ipc_address:
             bind_or_connect(self.socket, self._etcd_ipc_address, bind=True)
-        # Bind this address last, because `rebind` rebinds the last endpoint.
-        listen(self.socket, self._address)
+        if self._config.has_client_port:
+            self._tcp_endpoint = listen(self.socket, self._config.client_listen)
+        else:
+            self._listen_locally(local_socket_path(self._config.data_dir))
+
+    def _listen_locally(self, path: Path) -> None:
+        try:
+            _make_private_dir(path.parent)
+            url = ipc_url(self._config.client_listen_endpoint)
+        except OSError as error:
+            self.socket.close()
+            raise PortInUse(f"cannot listen on {path}: {error.strerror}; check the owner of {path.parent}") from None
+        # This affects only later binds, so the etcd process still authenticates.
+        self.socket.curve_server = False
+        bind_or_connect(self.socket, url, bind=True)
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
-        if min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_STALL_THRESHOLD_MS:
-            rebind(self.socket)
+        if self._tcp_endpoint and min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_STALL_THRESHOLD_MS:
+            rebind(self.socket, self._tcp_endpoint)
 
     def close(self) -> None:
         self.socket.close()
@@ -283,8 +323,8 @@ class LoopbackClient:
     `__init__` creates a socket, and `request` never starts threads.
     """
 
-    def __init__(self, client_listen: str) -> None:
-        self._address = local_address(client_listen)
+    def __init__(self, listen_endpoint: str) -> None:
+        self._address = listen_endpoint if is_unix_endpoint(listen_endpoint) else local_address(listen_endpoint)
         self._ip_address = ""
         """The resolved address at which the port last responded. Caching it keeps the node ready while DNS is down."""
         self._context = open_context(io_threads=1)
@@ -292,17 +332,21 @@ class LoopbackClient:
 
     def request(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False) -> bytes:
         """Send one body of requests and return the first reply. Raises Timeout or NoConnection."""
-        ip_address = self._ip_address or resolve(self._address) or self._address
+        is_local = is_unix_endpoint(self._address)
+        ip_address = "" if is_local else self._ip_address or resolve(self._address) or self._address
         try:
             with self._context.socket(zmq.DEALER) as socket:
                 socket.linger = 0
-                connect(socket, ip_address, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
+                if is_local:
+                    socket.connect(ipc_url(self._address))
+                else:
+                    connect(socket, ip_address, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
                 socket.send_multipart([pack_caller(SUPERUSER), b"", body] if as_admin else [body])
                 if socket.poll(timeout_ms):
                     response: bytes = socket.recv_multipart()[-1]
                     self._ip_address = ip_address
                     return response
-        except zmq.ZMQError as error:
+        except (zmq.ZMQError, OSError) as error:
             raise NoConnection(f"cannot send a request to the client port {self._address}: {error.strerror}") from None
         self._ip_address = ""
         raise Timeout(f"the client port {self._address} did not respond within {timeout_ms} ms")

@@ -115,9 +115,6 @@ class LocalEdge:
         self.socket.close()
 
 
-RUN_DIR = "run"
-"""Subdirectory of the data directory for the socket files of a running node."""
-
 EdgeAddress = Callable[[str, str], str]
 """Returns the address of the edge between two processes, given their names."""
 

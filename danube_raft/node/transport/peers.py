@@ -328,7 +328,7 @@ class PeerPort:
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
-        listen(self.socket, config.raft_listen)
+        self._endpoints = [listen(self.socket, address) for address in config.raft_listen_addresses]
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
@@ -347,7 +347,10 @@ class PeerPort:
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all connections."""
         if pause_ms > REBIND_AFTER_PAUSE_MS:
-            rebind(self.socket)
+            for endpoint in self._endpoints:
+                # Each bind reads this option, and an IPv6 socket would take an IPv4 wildcard for both families.
+                self.socket.ipv6 = "[" in endpoint
+                rebind(self.socket, endpoint)
 
     def close(self) -> None:
         self.socket.close()

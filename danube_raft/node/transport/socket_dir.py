@@ -15,8 +15,9 @@ import socket
 import tempfile
 from pathlib import Path
 
+from danube_raft.config.addresses import LOCAL_SOCKET_NAME
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.files import disk_error
+from danube_raft.storage.files import convert_os_errors, disk_error
 
 
 def clear_run_dir(run_dir: Path) -> None:
@@ -24,7 +25,7 @@ def clear_run_dir(run_dir: Path) -> None:
     try:
         run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in run_dir.iterdir():
-            if path.is_socket():
+            if path.is_socket() or path.name == LOCAL_SOCKET_NAME:
                 path.unlink()
     except OSError as error:
         raise disk_error(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None
@@ -45,6 +46,16 @@ def choose_socket_dir(run_dir: Path) -> str:
             f"and no temporary directory can be created for them: {error.strerror or error}. "
             "Set TMPDIR to a writable directory, or move data_dir to another file system"
         ) from None
+
+
+def redirect_local_socket(run_dir: Path, socket_dir: str) -> None:
+    """Record for clients that the socket of `client_listen = local` is in `socket_dir` (`ipc_url`).
+
+    Raises DiskFailed.
+    """
+    path = run_dir / LOCAL_SOCKET_NAME
+    with convert_os_errors(path, "write"):
+        path.write_bytes(os.fsencode(Path(socket_dir, LOCAL_SOCKET_NAME)))
 
 
 def _supports_sockets(directory: Path) -> bool:

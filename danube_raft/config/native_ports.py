@@ -1,0 +1,58 @@
+"""Validates the addresses of the Raft port and the client port.
+
+Other nodes connect to the advertised Raft address, so it needs a host and a fixed port. A node without peers is exempt,
+because nothing connects to it. Consensus keeps such a node from gaining peers (`node/consensus/discovery.py`).
+"""
+
+from __future__ import annotations
+
+from danube_raft.config.addresses import WILDCARD_HOSTS, split_address, split_listen_address
+from danube_raft.config.settings import Config
+from danube_raft.errors import ConfigInvalid
+
+
+def has_other_seeds(config: Config) -> bool:
+    """Whether `seed_nodes` names any node except this one."""
+    return any(seed != config.raft_address for seed in config.seed_nodes)
+
+
+def check_native_ports(config: Config) -> list[tuple[str, str]]:
+    """Validate the addresses, and return the setting and address of each TCP listener. Raises ConfigInvalid."""
+    _check_raft_port(config)
+    listeners = [("raft_listen", address) for address in config.raft_listen_addresses]
+    if config.has_client_port:
+        host, _ = split_address("client_listen", config.client_listen)
+        if config.client_advertise:
+            _check_advertised_address("client_advertise", config.client_advertise)
+        elif host in WILDCARD_HOSTS:
+            raise _wildcard_listen_error("client", config.client_listen)
+        listeners.append(("client_listen", config.client_listen))
+    elif config.client_advertise:
+        raise ConfigInvalid("client_advertise must be empty with client_listen = local, which opens no port")
+    return listeners
+
+
+def _check_raft_port(config: Config) -> None:
+    (host, port), *_ = [split_listen_address("raft_listen", address) for address in config.raft_listen_addresses]
+    if not config.raft_advertise and host in WILDCARD_HOSTS:
+        raise _wildcard_listen_error("raft", config.raft_listen)
+    if not has_other_seeds(config):
+        split_listen_address("raft_advertise", config.raft_address)
+    elif config.raft_advertise:
+        _check_advertised_address("raft_advertise", config.raft_advertise)
+    elif not port:
+        raise ConfigInvalid(f"raft_listen = {config.raft_listen!r}: a node with peers needs a fixed port")
+
+
+def _check_advertised_address(setting_name: str, address: str) -> None:
+    if split_address(setting_name, address)[0] in WILDCARD_HOSTS:
+        raise ConfigInvalid(
+            f"{setting_name} = {address!r} is a wildcard: specify the address at which this node is reachable"
+        )
+
+
+def _wildcard_listen_error(port_name: str, address: str) -> ConfigInvalid:
+    return ConfigInvalid(
+        f"{port_name}_listen = {address!r} is a wildcard: set {port_name}_advertise to the address at which this node "
+        "is reachable"
+    )
