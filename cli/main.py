@@ -207,7 +207,7 @@ def _run(arguments: list[str]) -> int:
         return USAGE
     except DanubeRaftError as error:
         text = f"{code_name(type(error))}: {error.message}" if error.message else code_name(type(error))
-        if isinstance(error, NoConnection):
+        if isinstance(error, NoConnection) and not any(word.startswith("--data-dir") for word in arguments):
             text += "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS"
         print_error(text)
         return exit_code(error)

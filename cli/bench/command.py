@@ -131,7 +131,8 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
 
     addresses = Endpoints.parse(endpoints).addresses
     if target is not TargetNodes.ALL:
-        addresses = tuple(dict.fromkeys([*addresses, *(member["client_addr"] for member in store.members())]))
+        member_addresses = filter(None, (member["client_addr"] for member in store.members()))
+        addresses = tuple(dict.fromkeys([*addresses, *member_addresses]))
     *_, statuses = query_statuses(store, addresses)
     if all(status.get("leader_id") == 0 for status in statuses):
         raise NoLeader(f"{', '.join(addresses)} has no leader")

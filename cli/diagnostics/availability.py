@@ -4,6 +4,8 @@
   that the advertised client address does not work from here.
 - A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node
   is stopped.
+- A member without a client address is queried over a peer link. If that fails, the link may be at fault, so the member
+  counts as down only if its Raft port refuses connections.
 - No survey can show that a node is lost permanently, so none of these checks advises `node recover` or the
   removal of a member.
 """
@@ -46,6 +48,17 @@ _PROBE_DIAGNOSES = {
     UNREACHABLE: ("its host is down or unreachable", "check the host, the network and the firewall"),
     DNS_LOOKUP_FAILED: ("its hostname cannot be resolved", "check the spelling and this host's DNS settings"),
 }
+_OWN_HOST_ADVICE = "run `danube-raft doctor` on its host"
+_RAFT_PORT_DIAGNOSES = _PROBE_DIAGNOSES | {
+    CONNECTION_REFUSED: (
+        "its Raft port refuses connections",
+        "start the node if it is stopped; its log shows why it exited or is restarting",
+    ),
+    PORT_OPEN: (
+        "its Raft port accepts connections, so it may be starting, hung, or unable to reach the queried node",
+        f"check its log, the network from its host, and that all nodes use the same cluster key; {_OWN_HOST_ADVICE}",
+    ),
+}
 _ADDRESS_ERROR_BY_PROBE_RESULT = {
     CONNECTION_REFUSED: "nothing listens at its advertised client address",
     PORT_OPEN: "its advertised client address accepts connections without responding",
@@ -55,8 +68,22 @@ _ADDRESS_ERROR_BY_PROBE_RESULT = {
 
 
 def _is_down(node: SurveyedNode) -> bool:
-    """Whether the host of a member refuses connections to both of its ports."""
-    return node.client_port_probe == node.raft_port_probe == CONNECTION_REFUSED
+    """Whether the host of a member refuses connections to all of its ports."""
+    return node.raft_port_probe == CONNECTION_REFUSED and node.client_port_probe in ("", CONNECTION_REFUSED)
+
+
+def _diagnose_member_without_client_port(node: SurveyedNode) -> Finding:
+    if not node.raft_port_probe:
+        level = WARNING if node.member.get("reachable") else PROBLEM
+        return Finding(level, f"{node.name} was not checked: {node.error}", _OWN_HOST_ADVICE)
+    if node.member.get("reachable"):
+        return Finding(
+            WARNING,
+            f"{node.name} was not checked: it participates in Raft, but did not send its status over the peer link",
+            f"it may be starting, or unable to reach the queried node: {_OWN_HOST_ADVICE}",
+        )
+    cause, advice = _RAFT_PORT_DIAGNOSES[node.raft_port_probe]
+    return Finding(PROBLEM, f"{node.name} is not responding over the peer link: {cause}", advice)
 
 
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
@@ -65,6 +92,8 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.is_at_connection_limit:
         text = f"{node.name} rejects new clients because its client port has reached its connection limit"
         return Finding(PROBLEM, text, CONNECTION_LIMIT_ADVICE)
+    if node.member.get("client_addr") == "":
+        return _diagnose_member_without_client_port(node)
     if OUT_OF_MEMORY_REMEDY in node.error:
         cause, _, _ = node.error.partition(f"; {OUT_OF_MEMORY_REMEDY}")
         return Finding(PROBLEM, f"{node.name} is not serving: {cause}", OUT_OF_MEMORY_REMEDY)

@@ -19,6 +19,7 @@ from .connections import check_etcd_connections, check_file_descriptors
 from .data_loss import check_data_loss
 from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding
 from .latency import check_fsync_latency, check_round_trips, check_write_latency
+from .local_advice import adapt_advice
 from .memory import check_memory
 from .recent_events import check_dropped_log_lines, check_elections, check_restarts, check_snapshot_and_digest_jobs
 from .replicas import check_digests, check_lag, check_learners, check_versions
@@ -84,5 +85,9 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
 
 def run_checks(survey: Survey) -> list[CheckResult]:
     """Run every check that the survey has data for. Results are sorted by severity, with quorum loss first."""
-    results = [CheckResult(name, *finding) for name, check in CHECKS.items() for finding in check(survey)]
+    results = [
+        CheckResult(name, *(adapt_advice(finding, survey.data_dir) if survey.data_dir else finding))
+        for name, check in CHECKS.items()
+        for finding in check(survey)
+    ]
     return sorted(results, key=lambda result: LEVELS.index(result.level))

@@ -77,8 +77,9 @@ def check_memory(survey: Survey) -> list[Finding]:
                     "give its host or container more memory",
                 )
             )
+    subject = "each node" if len(free_bytes_per_node) == len(survey.nodes) else "each node that reports its memory"
     return (
-        findings_or_ok(findings, f"each node has at least {format_bytes(min(free_bytes_per_node))} available")
+        findings_or_ok(findings, f"{subject} has at least {format_bytes(min(free_bytes_per_node))} available")
         if free_bytes_per_node
         else findings
     )

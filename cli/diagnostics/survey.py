@@ -1,6 +1,7 @@
 """Collects the status of all nodes in a cluster, for `doctor`, `top` and the web UI.
 
 The nodes are queried concurrently, so dead nodes cost one timeout. A survey needs no leader and writes nothing.
+A member without a client address is queried through a responding node, which relays the request over its peer link.
 Any field may be missing, because nodes return fewer fields to non-admin users and 0.1.0 nodes report fewer fields.
 """
 
@@ -13,14 +14,15 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TypeVar, cast
+from pathlib import Path
+from typing import Any, TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.net import resolve
+from danube_raft.net import UNIX_PREFIX, is_unix_endpoint, resolve
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
@@ -38,18 +40,21 @@ class SurveyedNode:
     """A cluster member, or a bare endpoint if the membership is unknown."""
 
     endpoint: str
+    """Where the queries for this node are sent."""
     member: MemberStatus = field(default_factory=lambda: cast("MemberStatus", {}))
     """The node's row in the result of `members`; empty for a bare endpoint."""
     status: NodeStatus = field(default_factory=NodeStatus)
     """The node's status response; empty if it did not respond."""
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
+    relayed_node_id: int = 0
+    """The node's ID if another node relays the queries; otherwise 0."""
     client_port_probe: str = ""
     """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
     is_at_connection_limit: bool = False
     """For an unresponsive node: whether it rejects new clients. With a cluster key, it still accepts admins."""
     raft_port_probe: str = ""
-    """For a member whose client port refuses connections: the result of probing its Raft port."""
+    """For a member that refuses clients, or whose relayed query timed out: the result of probing its Raft port."""
     advertised_port_probe: str = ""
     """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
     is_in_other_cluster: bool = False
@@ -60,8 +65,14 @@ class SurveyedNode:
 
     @property
     def name(self) -> str:
-        """The node's client address."""
-        return str(self.member.get("client_addr") or self.endpoint)
+        """The node's client address, or its Raft address if it has none."""
+        return str(self.member.get("client_addr") or self.member.get("raft_addr") or self.endpoint)
+
+    def fetch_report(self, store: MetadataStore, report: str) -> Any:
+        """Query the node's `status`, `diagnostics` or `usage`."""
+        if self.relayed_node_id:
+            return store.member_report(self.relayed_node_id, report, self.endpoint)
+        return getattr(store, report)(self.endpoint)
 
     @property
     def is_leader(self) -> bool:
@@ -75,6 +86,8 @@ class Survey:
     nodes: list[SurveyedNode]
     history: Sequence[MemberChangeRecord] = ()
     """Recent membership changes. They are fetched only if the cluster has learners."""
+    data_dir: str = ""
+    """The data directory through which the survey reached the cluster; empty if it used client ports."""
 
     @property
     def responding_nodes(self) -> list[SurveyedNode]:
@@ -127,7 +140,7 @@ def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
     """Check the member's other address where the endpoint alone would mislead."""
     if node.client_port_probe == CONNECTION_REFUSED:
         node.raft_port_probe = _probe_port(node.member["raft_addr"])
-    elif node.status and node.endpoint != node.name:
+    elif node.status and node.member["client_addr"] not in ("", node.endpoint):
         node.advertised_port_probe = _probe_port(node.name)
 
 
@@ -159,6 +172,12 @@ class Surveyor:
 
     def collect(self) -> Survey:
         """Query all nodes."""
+        survey = self._query_cluster()
+        if is_unix_endpoint(endpoint := self._endpoints[0]):
+            survey.data_dir = str(Path(endpoint.removeprefix(UNIX_PREFIX)).parent.parent)
+        return survey
+
+    def _query_cluster(self) -> Survey:
         nodes_by_endpoint = self._query_new_endpoints(
             [*self._endpoints, *(row["client_addr"] for row in self._members)], {}
         )
@@ -171,12 +190,18 @@ class Surveyor:
             [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id], nodes_by_endpoint
         )
         nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
+        relayed_nodes = self._query_through_relay(nodes_by_id, nodes_by_endpoint[self._endpoints[0]].error)
+        nodes_by_id |= {node_id: node for node_id, node in relayed_nodes.items() if node.status}
         if any(row["reachable"] and row["node_id"] not in nodes_by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
             self._refresh_members(Survey(list(nodes_by_endpoint.values())))
         nodes = []
-        for row in sorted(self._members, key=lambda row: row["client_addr"]):
-            node = nodes_by_id.get(row["node_id"]) or nodes_by_endpoint[row["client_addr"]]
+        for row in sorted(self._members, key=lambda row: row["client_addr"] or row["raft_addr"]):
+            node = (
+                nodes_by_id.get(row["node_id"])
+                or relayed_nodes.get(row["node_id"])
+                or nodes_by_endpoint[row["client_addr"]]
+            )
             if node.status and node.status["node_id"] != row["node_id"]:
                 node = SurveyedNode(
                     node.endpoint,
@@ -199,6 +224,26 @@ class Surveyor:
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
         return survey
+
+    def _query_through_relay(
+        self, responding_nodes: dict[int, SurveyedNode], endpoint_error: str
+    ) -> dict[int, SurveyedNode]:
+        """Query the members that have no client address and have not responded. Returns them by node ID.
+
+        `endpoint_error` is why the first endpoint did not respond.
+        """
+        rows = [row for row in self._members if not row["client_addr"] and row["node_id"] not in responding_nodes]
+        relay = next(iter(responding_nodes.values()), None)
+
+        def query(row: MemberStatus) -> SurveyedNode:
+            if relay is None:
+                return SurveyedNode(row["raft_addr"], error=f"no node can relay the request ({endpoint_error})")
+            node = SurveyedNode(relay.endpoint, relayed_node_id=row["node_id"])
+            if isinstance(self._fetch_reports(node), Timeout):
+                node.raft_port_probe = _probe_port(row["raft_addr"])
+            return node
+
+        return {row["node_id"]: node for row, node in zip(rows, map_concurrently(query, rows), strict=True)}
 
     def _refresh_members(self, survey: Survey) -> None:
         """Update what the leader reports about the known members."""
@@ -231,7 +276,9 @@ class Surveyor:
     def _query_new_endpoints(
         self, endpoints: Iterable[str], nodes_by_endpoint: dict[str, SurveyedNode]
     ) -> dict[str, SurveyedNode]:
-        new_endpoints = [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint not in nodes_by_endpoint]
+        new_endpoints = [
+            endpoint for endpoint in dict.fromkeys(endpoints) if endpoint and endpoint not in nodes_by_endpoint
+        ]
         return nodes_by_endpoint | dict(
             zip(new_endpoints, map_concurrently(self._query_node, new_endpoints), strict=True)
         )
@@ -243,19 +290,24 @@ class Surveyor:
 
     def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
+        if isinstance(self._fetch_reports(node), NoConnection | Timeout) and not is_unix_endpoint(endpoint):
+            node.client_port_probe = _probe_port(endpoint)
+            node.is_at_connection_limit = node.client_port_probe == PORT_OPEN and self._is_at_connection_limit(endpoint)
+        return node
+
+    def _fetch_reports(self, node: SurveyedNode) -> DanubeRaftError | None:
+        """Fill in the node's status and diagnostics. Returns the error if there is no status."""
         try:
-            node.status = self._store.status(endpoint)
+            node.status = node.fetch_report(self._store, "status")
         except DanubeRaftError as error:
             node.error = error.message
-            node.client_port_probe = _probe_port(endpoint) if isinstance(error, NoConnection | Timeout) else ""
-            node.is_at_connection_limit = node.client_port_probe == PORT_OPEN and self._is_at_connection_limit(endpoint)
-            return node
+            return error
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
             started_at = time.time()
             with suppress(DanubeRaftError):
-                node.diagnostics = self._store.diagnostics(endpoint)
+                node.diagnostics = node.fetch_report(self._store, "diagnostics")
                 finished_at = time.time()
                 node.round_trip_ms = 1_000 * (finished_at - started_at)
                 node.clock_offset_ms = node.diagnostics["wall_ms"] - 500 * (started_at + finished_at)
-        return node
+        return None

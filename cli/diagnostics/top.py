@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypedDict, cast
 
 import typer
 
@@ -94,7 +94,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
                 # Only admins receive the counters. The web UI polls, and each rejected request would count as an error
                 # on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
-            return store.usage(node.endpoint) if node.status else NoConnection(node.error)
+            return cast("NodeUsage", node.fetch_report(store, "usage")) if node.status else NoConnection(node.error)
         except DanubeRaftError as error:
             return error
 

@@ -1,7 +1,7 @@
 """The operations on nodes and the cluster: status, members, alarms, the quota, digests, snapshots and levels."""
 
 from collections.abc import Sequence
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from danube_raft.wire import arguments, permissions
 from danube_raft.wire.codec import WireArray
@@ -68,6 +68,19 @@ class UsageOp(_AdminRequest[UsageResult], name="usage"):
     Result: map: load in the last few seconds by client and by prefix, and the slowest requests. Counting starts with
     the first `usage` request. Above 20 requests per second, counts are estimated from a sample.
     """
+
+
+class MemberReportResult(NamedTuple):
+    """The report of the queried member."""
+
+    report: dict[str, Any]
+
+
+class MemberReportOp(_AdminRequest[MemberReportResult], name="member_report"):
+    """Read a report of any member, over the peer links. Result: the map of `status`, `diagnostics` or `usage`."""
+
+    node_id: PositiveArg
+    report: Annotated[str, arguments.one_of("status", "diagnostics", "usage")]
 
 
 class LeadershipPollResult(NamedTuple):

@@ -86,6 +86,21 @@ class LeaderRequest(NamedTuple):
     request: WireArray
 
 
+class ReportRequest(NamedTuple):
+    """Request a member's `status`, `diagnostics` or `usage`. The reply is ReportReply."""
+
+    id: int
+    node_id: int
+    report: str
+
+
+class ReportReply(NamedTuple):
+    """A packed report, on its way to the kv-server that requested it. `id` is (node, boot epoch, counter)."""
+
+    id: tuple[int, int, int]
+    report: bytes
+
+
 class SnapshotsFound(NamedTuple):
     """A kv-server's first message: (index, term) of the snapshots that it can load, newest first.
 
@@ -206,6 +221,14 @@ class StatusReply(NamedTuple):
 
     id: int
     status: Mapping[str, object]
+
+
+class BuildReport(NamedTuple):
+    """A member has requested a report of this node. The reply is ReportReply."""
+
+    id: tuple[int, int, int]
+    report: str
+    consensus_part: Mapping[str, object]
 
 
 class LeaderResult(NamedTuple):
@@ -507,7 +530,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | MemoryCapacity
+    | ReportRequest | ReportReply | BuildReport | MemoryCapacity
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

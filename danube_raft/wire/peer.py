@@ -345,11 +345,26 @@ class LeaderReply(NamedTuple):
     answer: bytes
 
 
+class ReportRequest(NamedTuple):
+    """Request the receiver's `status`, `diagnostics` or `usage` for an admin. `id` is (node, boot epoch, counter)."""
+
+    id: tuple[int, int, int]
+    report: str
+
+
+class ReportReply(NamedTuple):
+    """Reply to a ReportRequest: the packed map."""
+
+    id: tuple[int, int, int]
+    report: bytes
+
+
 Message = (
     RequestPreVote | PreVoteReply | RequestVote | VoteReply | AppendEntries | AppendReply | Heartbeat | HeartbeatReply
     | SnapshotChunk | SnapshotChunkReply | TimeoutNow | ForwardBatch | ForwardRejected | ForwardReadIndex
     | ForwardReadReply | GetNodeInfo | NodeInfo | PrepareInit | PrepareInitReply | AskSnapshot
     | Invite | Join | LaterBoot | AskLeader | LeaderReply | CompareLog | CompareLogReply
+    | ReportRequest | ReportReply
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 
@@ -467,6 +482,8 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
             type(response) is tuple and len(response) == 2 and type(response[0]) is int,
             "a LeaderReply must have a code and a result",
         )
+    elif isinstance(message, ReportReply):
+        expect(type(codec.unpack_with_maps(message.report)) is dict, "a report must be a map")
     return header, message
 
 

@@ -43,7 +43,7 @@ class MemberStatus(TypedDict):
     raft_addr: str
     """The address on which the member communicates with its peers, as `host:port`."""
     client_addr: str
-    """The address on which the member serves clients, as `host:port`."""
+    """The address on which the member serves clients, as `host:port`. Empty with `client_listen = local`."""
     kind: str
     """`voter`, `learner`, or `leaving` for a voter that a membership change in progress removes."""
     is_leader: bool

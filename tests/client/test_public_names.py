@@ -27,7 +27,7 @@ STORE_METHODS = [
     "put_many", "put_with_ttl", "quota", "range", "remove_member", "remove_password", "remove_role", "remove_user",
     "remove_user_key", "revision", "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
     "set_user", "snapshot_chunk", "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "txn_many",
-    "usage", "users", "watch", "whoami",
+    "usage", "users", "watch", "whoami", "member_report",
 ]  # fmt: skip
 
 

@@ -29,7 +29,15 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire.client import LINEARIZABLE, STALE
-from danube_raft.wire.cluster_operations import ChangeMembersOp, DiagnosticsOp, DigestOp, MembersOp, StatusOp, UsageOp
+from danube_raft.wire.cluster_operations import (
+    ChangeMembersOp,
+    DiagnosticsOp,
+    DigestOp,
+    MemberReportOp,
+    MembersOp,
+    StatusOp,
+    UsageOp,
+)
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.status import (
@@ -84,6 +92,20 @@ class AsyncAdministration(AsyncStoreBase):
             A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
         return await self._send(build_request(UsageOp(), lambda result: result.usage), None, endpoint)
+
+    async def member_report(self, node_id: int, report: str, endpoint: str | None = None) -> dict[str, Any]:
+        """Return a report of a member that this client cannot connect to. Another node fetches it over its peer link.
+
+        Args:
+            node_id: The ID of the member.
+            report: `"status"`, `"diagnostics"` or `"usage"`. The result is that of the method with this name.
+            endpoint: The node that fetches the report. Defaults to any node.
+
+        Raises:
+            Timeout: The member did not respond. Members of release 0.3.0 and older never do.
+        """
+        request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
+        return await self._send(request, None, endpoint)
 
     async def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
         """List the locks and elections under `prefix`, from one node's local state.

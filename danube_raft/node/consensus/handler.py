@@ -36,6 +36,7 @@ from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
 from danube_raft.node.consensus.memory_capacity import MemoryCapacities
 from danube_raft.node.consensus.prober import NodeProber
+from danube_raft.node.consensus.report_relay import ReportRelay
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
     CONSENSUS,
@@ -129,6 +130,7 @@ class Consensus(Handler):
             self._snapshot_coordinator.on_leader_change,
         )
         self._history_responder = HistoryResponder(self.outbox, self._send, self._data_losses)
+        self._report_relay = ReportRelay(identity, self.outbox, self._send, self._read_report_part)
         self._local_message_handlers = self._build_local_handlers()
         self._deferrable_message_count = 0
         """Number of messages in `_kv_outbox` that may wait until `_kv_outbox_flush_deadline`."""
@@ -155,6 +157,7 @@ class Consensus(Handler):
             local.Applied: self._on_entries_applied,
             local.MemoryCapacity: self._on_memory_capacity,
             local.StatusRequest: self._on_status_request,
+            **dict.fromkeys((local.ReportRequest, local.ReportReply), self._on_report_message),
             local.TransferLeadership: self._on_leader_transfer_request,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
             local.SnapshotDone: self._on_snapshot_done,
@@ -342,6 +345,13 @@ class Consensus(Handler):
         status = self._diagnostics(now) if message.diagnostics else self.report(now)
         self.outbox.append((KV, local.StatusReply(message.id, status)))
 
+    def _on_report_message(self, message: local.ReportRequest | local.ReportReply, now: int) -> None:
+        if self._core is not None:
+            self._report_relay.on_kv_message(message, now)
+
+    def _read_report_part(self, report: str, now: int) -> ConsensusDiagnostics | ConsensusStatus:
+        return self._diagnostics(now) if report == "diagnostics" else self.report(now)
+
     def _on_leader_transfer_request(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
         has_transfer_started = self._core is not None and self._core.transfer_leadership(0, now) is None
         if has_transfer_started:
@@ -497,7 +507,10 @@ class Consensus(Handler):
                 "this data directory is an old copy, or another node runs on a copy of it: "
                 f"{self._known_nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
             )
-        elif not self._forwarding.on_peer_message(core, header, message, now):
+        elif not (
+            self._forwarding.on_peer_message(core, header, message, now)
+            or (self._is_kv_state_loaded and self._report_relay.on_peer_message(header, message, now))
+        ):
             self._counters["peer_messages_refused"] += 1
 
     def _record_diagnostics(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
@@ -557,7 +570,7 @@ class Consensus(Handler):
 
         If a message is lost later in transit, Raft or the kv-server retries after a timeout.
         """
-        if not self._forwarding.on_send_failed(failure.message):
+        if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) is peer.ReportRequest):
             if isinstance(failure.message, peer.SnapshotChunk):
                 self._snapshot_coordinator.on_send_failed(failure.header.receiver)
             self._require_raft_core().report_unreachable(failure.header.receiver, now)

@@ -34,6 +34,10 @@ MAX_TERM_INCREASE = 1 << 32
 """No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
+_ONE_WAY_MESSAGES = (peer.RequestPreVote, peer.RequestVote, peer.ReportRequest)
+"""These messages do not show two-way contact, because a member that receives nothing keeps sending them."""
+
+
 def was_removed(node_id: int, configuration: Configuration) -> bool:
     """Whether the history records this node's removal. A removed ID never rejoins the cluster."""
     return any(change.action == "removed" and change.node_id == node_id for change in configuration.history)
@@ -243,8 +247,7 @@ class KnownNodes:
         ):
             return False
         self._last_message_at[header.sender] = now
-        if not isinstance(message, peer.RequestPreVote | peer.RequestVote):
-            # Vote requests do not show two-way contact: a member that receives nothing sends them constantly.
+        if not isinstance(message, _ONE_WAY_MESSAGES):
             self._last_two_way_contact_at[header.sender] = now
         self._boot_epochs[header.sender] = header.boot_epoch
         return True

@@ -48,6 +48,7 @@ from danube_raft.wire.status import (
     MemberStatus,
     NodeDiagnostics,
     NodeStatus,
+    NodeUsage,
     SupervisorDiagnostics,
 )
 
@@ -154,18 +155,22 @@ class StatusService(Service):
             request for _, request in self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
         ]
         if requests and requests[0].fields[OP] == DIAGNOSTICS_OP:
-            diagnostics: NodeDiagnostics = {
-                **cast("ConsensusDiagnostics", message.status),
-                **self.supervisor_diagnostics,
-                **self._host.facts(),
-                **self._count_keys_under_users_prefix(),
-                "connections_max": self._replica.config.connections_max,
-                "requests": self._activity_samples.report(now),
-            }
+            diagnostics = self.build_diagnostics(cast("ConsensusDiagnostics", message.status), now)
             for request in requests:
                 self._replica.respond(request, DiagnosticsResult(diagnostics))
         else:
             self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
+
+    def build_diagnostics(self, consensus_diagnostics: ConsensusDiagnostics, now: int) -> NodeDiagnostics:
+        """Return the result of `diagnostics`."""
+        return {
+            **consensus_diagnostics,
+            **self.supervisor_diagnostics,
+            **self._host.facts(),
+            **self._count_keys_under_users_prefix(),
+            "connections_max": self._replica.config.connections_max,
+            "requests": self._activity_samples.report(now),
+        }
 
     def _count_keys_under_users_prefix(self) -> NodeDiagnostics:
         """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
@@ -180,9 +185,10 @@ class StatusService(Service):
             "other_users_keys": machine.history.count(*prefix_range(LEGACY_USERS_PREFIX)) - copied_user_record_count,
         }
 
-    def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
+    def build_status(self, consensus_status: ConsensusStatus, now: int) -> NodeStatus:
+        """Return the result of `status` for an admin."""
         kv_status, identity = self._get_kv_status(now), self._replica.identity
-        result: NodeStatus = {
+        return {
             "node_id": identity.node_id,
             "cluster_id": identity.cluster_id,
             "boot_epoch": identity.boot_epoch,
@@ -193,6 +199,9 @@ class StatusService(Service):
             "pids": {**consensus_status["pids"], KV: self._pid},
             "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
+
+    def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
+        result = self.build_status(consensus_status, now)
         # Consensus omits most fields until the log-writer has read the log.
         non_admin_status = cast(
             "NodeStatus", {name: result[name] for name in NON_ADMIN_STATUS_FIELDS if name in result}
@@ -217,12 +226,16 @@ class UsageService(Service):
         self._collection_ends_at = 0
 
     def _serve_usage(self, request: ClientRequest, now: int) -> None:
+        self._replica.respond(request, UsageResult(self.build_report(now)))
+
+    def build_report(self, now: int) -> NodeUsage:
+        """Return the result of `usage`, and keep counting."""
         replies = self._replica.replies
         usage = replies.usage = replies.usage or self._create_usage_collector(now)
         self._collection_ends_at = now + USAGE_IDLE_TIMEOUT_MS
         watches = [watch_request.origin for watch_request in self._watch_service.requests()]
         self._read_queue.spend_budget(len(watches) + USAGE_REPORT_READ_BUDGET_COST, 0)
-        self._replica.respond(request, UsageResult(usage.report(watches, now)))
+        return usage.report(watches, now)
 
     def finish_iteration(self, now: int) -> None:
         """Call this at the end of each event-loop iteration while counting is active."""

@@ -49,6 +49,7 @@ from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
+from danube_raft.node.kv_server.member_reports import MemberReportService
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
@@ -164,6 +165,7 @@ class KvServer(Handler):
             LeadershipService(replica),
             self._status_service,
             self._usage_service,
+            MemberReportService(replica, self._status_service, self._usage_service),
             MemberService(replica),
             EtcdUrlAnnouncer(replica, self.writes),
             # Must follow the services that can deny access in their `tick`.

@@ -61,7 +61,7 @@ _BLOCKING_OPERATIONS: Final = (
     LONG_POLL_OPERATIONS | {"lock"} | {op for op, declaration in OPERATIONS.items() if declaration.kind == WATCH}
 )
 """Operations that block by design, and are not ranked among the slowest requests."""
-_MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics"))
+_MONITORING_OPERATIONS: Final = frozenset(("usage", "diagnostics", "member_report"))
 
 Row = list[int]
 RequestOrigin = tuple[Envelope, str, int, Request]
