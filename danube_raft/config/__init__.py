@@ -7,6 +7,7 @@ values.py        parses a single value: `10s`, `64MiB`, `~/data`
 variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
 native_ports.py  validates the addresses of the Raft port and the client port
+peer_urls.py     parses etcd's peer URLs
 certificates.py  the TLS context of the etcd port
 addresses.py     parses `host:port`
 """

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address, split_listen_address
 from danube_raft.config.native_ports import check_native_ports, has_other_seeds
+from danube_raft.config.peer_urls import check_member_settings
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
@@ -36,6 +37,7 @@ def validate_config(config: Config) -> None:
     )
     _check_cluster_key(config)
     _check_addresses(config)
+    check_member_settings(config)
     _check_history_retention(config)
     _require(
         not 0 < config.quota_bytes < MIN_QUOTA_BYTES,

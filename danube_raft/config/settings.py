@@ -109,6 +109,9 @@ class Config:
     join: bool = setting(BOOTSTRAP, False,
         doc="Join the cluster of `seed_nodes` automatically if `data_dir` is empty, without waiting for `danube-raft "
             "members add`. Has no effect with a cluster key.")
+    may_bootstrap: bool = setting(BOOTSTRAP, True,
+        doc="Allow a node with an empty `data_dir` to start a new cluster. If false, it only joins the running cluster "
+            "of `seed_nodes`. Corresponds to etcd's `--initial-cluster-state`.")
     expect_data: bool = setting(BOOTSTRAP, False,
         doc="Fail to start if `data_dir` is empty. This protects against starting before the data volume is mounted. "
             "Enable it after the first start of the node.")
@@ -155,6 +158,15 @@ class Config:
     etcd_advertise: str = setting(ETCD, "",
         doc="Address that etcd clients use to reach this node. If empty, `etcd_listen` is used, which must then not "
             "be a wildcard address.")
+    member_name: str = setting(ETCD, "",
+        doc="Name under which etcd's member list shows this node. If empty, its Raft address is shown.")
+    etcd_peer_urls: str = setting(ETCD, "",
+        doc="Comma-separated peer URLs that etcd's member list shows for this node. They do not affect connections. "
+            "Once the cluster has stored URLs, only `etcdctl member update` or a new Raft address changes them. If "
+            "empty, `http://` and the Raft address are shown.")
+    etcd_max_learners: int = setting(ETCD, 0, low=0,
+        doc="Number of learners at which etcd's MemberAdd rejects another learner, or 0 for no limit. The leader's "
+            "value applies. Corresponds to etcd's `--max-learners`.")
     etcd_cert_file: str = setting(ETCD, "",
         doc="TLS server certificate for the etcd port. If empty, the port does not use TLS.")
     etcd_key_file: str = setting(ETCD, "",

@@ -27,6 +27,7 @@ from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
+from danube_raft.config.peer_urls import check_can_start_empty
 from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
@@ -119,6 +120,7 @@ def ensure_cluster(
         log.warning("%s", warning)
     if identity.cluster_id:
         return True
+    check_can_start_empty(config)
     if config.seed_nodes:
         bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
         if view is not None:

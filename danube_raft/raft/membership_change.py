@@ -38,7 +38,10 @@ def start(state: RaftState, leader_state: LeaderState, target: Configuration, wa
         return NOT_READY
     if membership.outgoing or membership.index > state.commit_index:
         return CHANGE_IN_PROGRESS
-    if target.members == membership.configuration.members:
+    if (target.members, target.etcd_members) == (
+        membership.configuration.members,
+        membership.configuration.etcd_members,
+    ):
         return None
     if not target.voters:
         return NO_VOTERS
@@ -72,7 +75,7 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
     if membership.outgoing:
         joint_configuration = membership.configuration
         members = tuple([member for member in joint_configuration.members if member.kind != LEAVING])
-        _append_configuration(state, leader_state, Configuration(members, (), joint_configuration.history), 0)
+        _append_configuration(state, leader_state, joint_configuration._replace(members=members, outgoing=()), 0)
         return
     leader_state.joining_nodes -= set(membership.peer_ids(state.node_id))
     for removed_id in sorted(

@@ -10,7 +10,7 @@ none of them. It contains only types and their encodings, and no logic.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from danube_raft.wire import codec
 
@@ -93,17 +93,58 @@ Change = MemberChangeRecord
 
 MAX_MEMBER_HISTORY = 32
 
+ETCD_MEMBERS_FEATURE_LEVEL = 4
+"""The first feature level whose nodes preserve `Configuration.etcd_members` and `etcd_cluster_id`."""
+MAX_ETCD_MEMBER_BYTES = 4_096
+"""The limit of `EtcdMember.size_bytes`."""
+
+
+class EtcdMember(NamedTuple):
+    """A member as etcd's clients see it. `node/consensus/etcd_members.py` has the rules."""
+
+    member_id: int
+    """An unsigned 64-bit integer. It has no meaning in Raft, so it can outlive the node ID."""
+    node_id: int = 0
+    """The Raft member. 0 means a reservation: a member that an admin has added, and whose node has yet to join."""
+    name: str = ""
+    peer_urls: tuple[str, ...] = ()
+    client_urls: tuple[str, ...] = ()
+    joins_as_learner: bool = False
+    """Applies only to a reservation. After that, `Member.kind` is authoritative."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the name and the URLs, with one byte for each."""
+        return sum(len(text.encode()) + 1 for text in (self.name, *self.peer_urls, *self.client_urls))
+
+    @property
+    def has_attributes(self) -> bool:
+        """Whether it has a name or a URL."""
+        return bool(self.name or self.peer_urls or self.client_urls)
+
 
 class Configuration(NamedTuple):
     """The members of the cluster as of one log index.
 
     `outgoing` holds the voters of the old configuration during joint consensus, and is empty otherwise. `history` lists
-    the most recent changes, newest last.
+    the most recent changes, newest last. `etcd_members` and `etcd_cluster_id` are what etcd's clients see, and Raft
+    ignores them. A member without a row is listed under its node ID, and 0 stands for the native cluster ID.
     """
 
     members: tuple[Member, ...] = ()
     outgoing: tuple[int, ...] = ()
     history: tuple[MemberChangeRecord, ...] = ()
+    etcd_members: tuple[EtcdMember, ...] = ()
+    etcd_cluster_id: int = 0
+
+    def etcd_member(self, node_id: int) -> EtcdMember | None:
+        """The row of the member with this node ID, or None."""
+        return next((row for row in self.etcd_members if row.node_id == node_id != 0), None)
+
+    @property
+    def reservations(self) -> tuple[EtcdMember, ...]:
+        """The rows whose nodes have yet to join."""
+        return tuple(row for row in self.etcd_members if not row.node_id)
 
     def member(self, node_id: int) -> Member | None:
         """The member with this ID, or None."""
@@ -131,8 +172,9 @@ class FoundingRecord(NamedTuple):
 
 
 def pack_configuration(configuration: Configuration) -> bytes:
-    """Pack the payload of a configuration entry."""
-    return codec.pack(configuration)
+    """Pack the payload of a configuration entry. Without etcd's fields, it has the format of release 0.3.0."""
+    has_etcd_fields = configuration.etcd_members or configuration.etcd_cluster_id
+    return codec.pack(configuration if has_etcd_fields else configuration[:3])
 
 
 def unpack_configuration(payload: bytes) -> Configuration:
@@ -152,11 +194,28 @@ def unpack_configuration(payload: bytes) -> Configuration:
         and all(_has_field_types(change, _CHANGE_RECORD_FIELD_TYPES) for change in history),
         "a configuration must list members, outgoing voters and recent changes",
     )
+    etcd_members, etcd_cluster_id = fields[3:5] if len(fields) >= 5 else ((), 0)
+    codec.expect(
+        isinstance(etcd_members, tuple)
+        and all(map(_is_etcd_member, etcd_members))
+        and type(etcd_cluster_id) is int
+        and etcd_cluster_id >= 0,
+        "a configuration must list etcd's members and cluster ID, or neither",
+    )
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
         outgoing,
         tuple([MemberChangeRecord(*change[:5]) for change in history]),
+        tuple([EtcdMember(*row[: len(EtcdMember._fields)]) for row in etcd_members]),
+        etcd_cluster_id,
     )
+
+
+def _is_etcd_member(value: Any) -> bool:
+    if not _has_field_types(value, _ETCD_MEMBER_FIELD_TYPES):
+        return False
+    row = EtcdMember(*value[: len(EtcdMember._fields)])
+    return row.member_id > 0 and all(type(url) is str for url in (*row.peer_urls, *row.client_urls))
 
 
 def _is_id_list(value: object) -> bool:
@@ -164,6 +223,7 @@ def _is_id_list(value: object) -> bool:
 
 
 _MEMBER_FIELD_TYPES = (int, str, str, str, str)
+_ETCD_MEMBER_FIELD_TYPES = (int, int, str, tuple, tuple, bool)
 _CHANGE_RECORD_FIELD_TYPES = (int, str, int, str, str)
 
 

@@ -270,6 +270,12 @@ class NodeInfo(NamedTuple):
     configuration_index: int = 0
     key: str = ""
     """The node's public key, in Z85."""
+    feature_level: int = 1
+    """The highest feature level that the node's version supports. It is reported only during bootstrapping, like the
+    following fields, which are as in `EtcdMember`."""
+    name: str = ""
+    peer_urls: tuple[str, ...] = ()
+    client_urls: tuple[str, ...] = ()
 
 
 class PrepareInit(NamedTuple):
@@ -320,6 +326,12 @@ class Join(NamedTuple):
     """The sender's public key, in Z85."""
     feature_level: int = 1
     """The highest feature level that the sender's version supports."""
+    name: str = ""
+    """The name and the URLs for the sender's `EtcdMember`."""
+    peer_urls: tuple[str, ...] = ()
+    client_urls: tuple[str, ...] = ()
+    needs_reservation: bool = False
+    """Whether the sender joins only because its address was reserved, so that removing the reservation cancels it."""
 
 
 class LaterBoot(NamedTuple):

@@ -17,9 +17,9 @@ Invariant: of two clusters with a common member, at most one is ever completed (
   While the initialiser is unreachable or lost, the agreement holds.
 
 If a seed belongs to a running cluster, no new cluster is bootstrapped. This node joins the running cluster immediately
-if a member has its address (meaning that this node has lost its disk), if it was started with `join`, or if the leader
-invites it. Otherwise it waits and logs the command that adds it. With a cluster key, `join` has no effect: an admin
-must add the node.
+if a member has its address (meaning that this node has lost its disk), if an admin has reserved its address, if it was
+started with `join`, or if the leader invites it. Otherwise it waits and logs the command that adds it. With a cluster
+key, `join` has no effect: an admin must add the node. Without `may_bootstrap`, a node creates and agrees to no plan.
 
 `seeds.py` tracks the seeds' replies. Consensus writes the first log entry.
 """
@@ -31,6 +31,8 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import SEEDS_MAX, Config, are_member_addresses
+from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
+from danube_raft.kv import limits
 from danube_raft.node.boot import requested_founding_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
@@ -41,6 +43,7 @@ from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
     Configuration,
+    EtcdMember,
     FoundingRecord,
     Member,
     pack_configuration,
@@ -78,6 +81,8 @@ class Bootstrap(Handler):
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
         self._seeds = Seeds(config.seed_nodes, self._own_member, config.has_cluster_key, config.raft_listen)
         self._should_join = config.join and not config.has_cluster_key
+        self._may_bootstrap = config.may_bootstrap
+        self._own_etcd_member = configured_etcd_member(config, identity.node_id)
         self._founding_record: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._prepare_init_acked_ids: set[int] = set()
@@ -160,6 +165,10 @@ class Bootstrap(Handler):
             initialiser,
             nonce,
             key=own_member.key,
+            feature_level=limits.FEATURE_LEVEL,
+            name=self._own_etcd_member.name,
+            peer_urls=self._own_etcd_member.peer_urls,
+            client_urls=self._own_etcd_member.client_urls,
         )
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
@@ -242,6 +251,8 @@ class Bootstrap(Handler):
 
     def _describe_founding_conflict(self, requested_record: FoundingRecord) -> str | None:
         founding_record = self._founding_record
+        if founding_record != requested_record and not self._may_bootstrap:
+            return "it was started with may_bootstrap = False, which is etcd's cluster state `existing`"
         if founding_record is None or founding_record == requested_record:
             return None
         if founding_record.initialiser == self._own_member.node_id > requested_record.initialiser:
@@ -291,12 +302,14 @@ class Bootstrap(Handler):
         if running_nodes and (founding_record is None or founding_record.initialiser == self._own_member.node_id):
             return self._join_running_cluster(running_nodes)
         if founding_record is None:
-            return self._await_seeds(now)
+            return self._await_seeds(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
         if founding_record.initialiser != self._own_member.node_id:
             return [self._describe_initialiser_wait(founding_record, now)]
         if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
-            blocking_reasons = self._seeds.obstacles(now)
+            blocking_reasons = (
+                self._seeds.obstacles(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
+            )
             if blocking_reasons:
                 return blocking_reasons
             self._create_founding_record(now)
@@ -317,7 +330,8 @@ class Bootstrap(Handler):
             return [f"waiting for {newest_info.raft_addr} (node {newest_info.node_id}) to elect a leader"]
         configuration = unpack_configuration(newest_info.configuration)
         has_member_address = any(member.raft_addr == self._own_member.raft_addr for member in configuration.members)
-        if not (self._should_join or has_member_address):
+        reservation = find_reservation(configuration, self._own_member.raft_addr)
+        if not (self._should_join or has_member_address or reservation):
             connection_option = (
                 f"--endpoints {newest_info.client_addr}"
                 if newest_info.client_addr
@@ -328,8 +342,13 @@ class Bootstrap(Handler):
                 "and this node is not a member. "
                 f"To add it: danube-raft members add {self._own_member.raft_addr} {connection_option}"
             )
+            if self._own_etcd_member.peer_urls:
+                name, urls = self._own_etcd_member.name or "NAME", ",".join(self._own_etcd_member.peer_urls)
+                reason += f", or etcdctl member add {name} --peer-urls {urls}"
             return [reason]
-        packed_configuration = pack_configuration(Configuration(configuration.members))
+        # The record names the reservation, because the node must not join if an admin removes it in the meantime.
+        reservations = (EtcdMember(reservation.member_id),) if reservation and not has_member_address else ()
+        packed_configuration = pack_configuration(Configuration(configuration.members, etcd_members=reservations))
         founding_record = FoundingRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
         )
@@ -363,7 +382,11 @@ class Bootstrap(Handler):
 
     def _create_founding_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
-        packed_configuration = pack_configuration(Configuration(self._seeds.members()))
+        members, etcd_members = self._seeds.members(), self._seeds.etcd_members(self._own_etcd_member)
+        packed_configuration = pack_configuration(Configuration(members, etcd_members=etcd_members))
+        if len(packed_configuration) > MAX_FOUNDING_RECORD_BYTES:
+            # The members publish their names and URLs as soon as the cluster runs.
+            packed_configuration = pack_configuration(Configuration(members))
         self._persist_founding_record(
             FoundingRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
         )
@@ -418,6 +441,10 @@ class Bootstrap(Handler):
         self.outbox.append((edge, ToPeer(peer.Header(0, self._own_member.node_id, receiver, 0, 0), message)))
 
     # ---------------------------------------------------------------- reasons for waiting
+
+    def _describe_running_cluster_wait(self) -> str:
+        addresses = " or ".join(seed.address for seed in self._seeds.others)
+        return f"waiting for a member of a running cluster to respond at {addresses}, because may_bootstrap is false"
 
     def _describe_pending_member(self, member: Member, now: int) -> str:
         seed = self._seeds.find_by_node_id(member.node_id)

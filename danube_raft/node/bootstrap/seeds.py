@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from danube_raft.config import WILDCARD_HOSTS, are_member_addresses
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
-from danube_raft.wire.entry import VOTER, Member
+from danube_raft.wire.entry import ETCD_MEMBERS_FEATURE_LEVEL, VOTER, EtcdMember, Member
 from danube_raft.wire.peer import NodeInfo
 
 PROBE_INTERVAL_MS = 100
@@ -124,6 +124,14 @@ class Seeds:
         }
         members_by_id[self._own_member.node_id] = self._own_member
         return tuple([members_by_id[node_id] for node_id in sorted(members_by_id)])
+
+    def etcd_members(self, own_etcd_member: EtcdMember) -> tuple[EtcdMember, ...]:
+        """The rows of `members` that have a name or a URL; none if a seed's version would drop them as leader."""
+        replies = self.last_replies()
+        if any(info.feature_level < ETCD_MEMBERS_FEATURE_LEVEL for info in replies):
+            return ()
+        rows = [EtcdMember(info.node_id, info.node_id, info.name, info.peer_urls, info.client_urls) for info in replies]
+        return tuple(sorted(row for row in (own_etcd_member, *rows) if row.has_attributes))
 
     def contradicts_members(self, members: tuple[Member, ...]) -> bool:
         """Whether the replies received so far show that `members` differ from the nodes at the seed addresses."""

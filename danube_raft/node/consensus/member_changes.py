@@ -28,7 +28,7 @@ from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
-from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Configuration, Member, MemberChangeRecord
+from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Member, MemberChangeRecord
 
 JOINING_NODES_MAX = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
@@ -261,7 +261,8 @@ class MemberChanges:
         wall_ms = self._wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
         membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
-        rejection = core.change_membership(Configuration(members, (), membership_history), wall_ms, now)
+        target = core.configuration._replace(members=members, outgoing=(), history=membership_history)
+        rejection = core.change_membership(target, wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
         for change in change_records:

@@ -1,0 +1,64 @@
+"""Parses etcd's peer URLs, and validates the settings that name this node to etcd's clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from danube_raft.config.addresses import split_listen_address
+from danube_raft.config.native_ports import has_other_seeds
+from danube_raft.config.settings import Config
+from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES, Configuration, EtcdMember
+
+
+def peer_url_address(url: str) -> str:
+    """Return the `host:port` of a peer URL in lower case; empty unless it is `http[s]://host:port`."""
+    scheme, _, address = url.lower().partition("://")
+    try:
+        split_listen_address("", address)
+    except ConfigInvalid:
+        return ""
+    return address if scheme in ("http", "https") else ""
+
+
+def peer_url_addresses(urls: Iterable[str]) -> set[str]:
+    """Return the Raft addresses that these peer URLs name."""
+    return set(map(peer_url_address, urls)) - {""}
+
+
+def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMember | None:
+    """Return the reservation that has a peer URL with this address, or None."""
+    return next(
+        (row for row in configuration.reservations if raft_address.lower() in peer_url_addresses(row.peer_urls)), None
+    )
+
+
+def configured_etcd_member(config: Config, node_id: int) -> EtcdMember:
+    """Return the name and URLs with which the node's settings describe it. The member ID is the node ID."""
+    peer_urls = tuple(url.strip() for url in config.etcd_peer_urls.split(",") if url.strip())
+    return EtcdMember(node_id, node_id, config.member_name, peer_urls, (config.etcd_url,) if config.etcd_url else ())
+
+
+def check_member_settings(config: Config) -> None:
+    """Validate `member_name`, `etcd_peer_urls` and the size of the member's description. Raises ConfigInvalid."""
+    member = configured_etcd_member(config, 0)
+    if not member.name.isprintable():
+        raise ConfigInvalid(f"member_name = {member.name!r} contains a character that is not printable")
+    for url in member.peer_urls:
+        if not peer_url_address(url):
+            raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
+    if member.size_bytes > MAX_ETCD_MEMBER_BYTES:
+        raise ConfigInvalid(
+            f"member_name, etcd_peer_urls and etcd_advertise take {member.size_bytes} bytes together, over the limit "
+            f"of {MAX_ETCD_MEMBER_BYTES}"
+        )
+
+
+def check_can_start_empty(config: Config) -> None:
+    """Raise ConfigInvalid if a node without a cluster may not bootstrap a cluster and has no cluster to join."""
+    if not config.may_bootstrap and not has_other_seeds(config):
+        raise ConfigInvalid(
+            f"may_bootstrap = False (etcd's cluster state `existing`), but data_dir = {config.data_dir!r} belongs to "
+            "no cluster and seed_nodes names no other node: list the members of the cluster to join, or check that "
+            "the data volume is mounted"
+        )
