@@ -1,8 +1,11 @@
-"""The version of the installed package, which identifies the build, and the version of the Python interpreter."""
+"""The versions of the installed package, which identifies the build, of the etcd API and of the Python interpreter."""
 
 import platform
 import sysconfig
 from importlib.metadata import PackageNotFoundError, version
+
+ETCD_VERSION = "3.6.0"
+"""The etcd version whose API the etcd port implements. Clients use it for feature detection."""
 
 try:
     __version__ = version("danube-raft")

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -45,6 +46,16 @@ class FileSettings(NamedTuple):
 
 def read_config_file(file: Path) -> FileSettings:
     """Read the file. Names and values are checked later. Raises ConfigInvalid."""
+    line_numbers: dict[str, int] = {}
+    content = read_yaml(file, lambda text, root_node: line_numbers.update(_setting_line_numbers(file, text, root_node)))
+    return FileSettings({normalize_setting_name(name): value for name, value in (content or {}).items()}, line_numbers)
+
+
+def read_yaml(file: Path, inspect_root: Callable[[str, Any], None] = lambda _text, _root_node: None) -> Any:
+    """Read a YAML file whose scalars remain text, or return None if it has no content. Raises ConfigInvalid.
+
+    `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys.
+    """
     try:
         data = file.read_bytes()
         # Tools that extract a section of a file print `null` if the section is missing.
@@ -59,10 +70,10 @@ def read_config_file(file: Path) -> FileSettings:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
-    return _parse_yaml(file, text)
+    return _parse_yaml(file, text, inspect_root)
 
 
-def _parse_yaml(file: Path, text: str) -> FileSettings:
+def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None]) -> Any:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
     class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
@@ -77,9 +88,9 @@ def _parse_yaml(file: Path, text: str) -> FileSettings:
         loader = TextLoader(text)
         root_node = loader.get_single_node()
         if root_node is None or root_node.tag.endswith(":null"):
-            return FileSettings({}, {})
-        line_numbers = _setting_line_numbers(file, text, root_node)
-        content = loader.construct_document(root_node)
+            return None
+        inspect_root(text, root_node)
+        return loader.construct_document(root_node)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         error_mark = getattr(error, "problem_mark", None)
         if not isinstance(error, yaml.composer.ComposerError):
@@ -88,7 +99,6 @@ def _parse_yaml(file: Path, text: str) -> FileSettings:
         problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
         cause = _explain_syntax_error(text, problem, error_mark and error_mark.line + 1)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
-    return FileSettings({normalize_setting_name(name): value for name, value in content.items()}, line_numbers)
 
 
 def normalize_setting_name(raw_name: str) -> str:

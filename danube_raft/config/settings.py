@@ -182,6 +182,9 @@ class Config:
     etcd_plaintext_passwords: bool = setting(ETCD, False,
         doc="Accept passwords and tokens without TLS even if `etcd_listen` is not a loopback address. `insecure` does "
             "not imply this setting.")
+    etcd_token_ttl_ms: int = setting(ETCD, 0, low=0, high=1 << 40,
+        doc="Time after a login at which its token expires, or 0 if tokens do not expire. Use the same value on all "
+            "nodes, and only after all of them run a release that has this setting.")
     etcd_progress_ms: int = setting(ETCD, 600_000, low=10,
         doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
             "`--watch-progress-notify-interval`.")
@@ -205,6 +208,9 @@ class Config:
             "A cluster stores the first value that a member specifies. After that, only `danube-raft quota set` "
             "changes the quota, and a node with a different value logs a warning. Corresponds to etcd's "
             "`--quota-backend-bytes`.")
+    set_quota_at_start: bool = setting(STORAGE, False,
+        doc="Replace the cluster's quota with `quota_bytes` once after each start of the node, so that editing the "
+            "setting and restarting changes the quota, as in etcd. This undoes an earlier `danube-raft quota set`.")
     low_space_bytes: int = setting(STORAGE, 512 * MIB, low=0,
         doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
             "size of the last snapshot if that is larger.")

@@ -23,15 +23,17 @@ def load(
     file: str | Path | None = None,
     flags: Mapping[str, Any] | None = None,
     defaults: Mapping[str, Any] | None = None,
+    base_values: Mapping[str, Any] | None = None,
 ) -> Config:
     """Load and validate the settings from all sources.
 
-    A flag whose value is None is treated as unset. `defaults` override the declared defaults. Raises ConfigInvalid
-    with one line that names the setting, its value and the allowed values.
+    A flag whose value is None is treated as unset. `defaults` override the declared defaults. `base_values` are
+    checked like flags, but every other source overrides them. Raises ConfigInvalid with one line that names the
+    setting, its value and the allowed values.
     """
     path = None if file is None else parse_path("configuration file", file)
     file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
-    raw_values = dict(file_settings.values)
+    raw_values = {**(base_values or {}), **file_settings.values}
     source_by_setting = {
         name: f"line {line_number} of {path}" for name, line_number in file_settings.line_numbers.items()
     }

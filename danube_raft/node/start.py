@@ -19,7 +19,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -199,12 +199,15 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
             return stop_request.exit_code
 
 
-def run(config: Config) -> int:
-    """`serve` for the command line. Prints an error as one line on standard error and returns the exit code."""
+def run(config: Config, annotate_error: Callable[[str], str] = str) -> int:
+    """`serve` for the command line. Prints an error as one line on standard error and returns the exit code.
+
+    `annotate_error` may add to the error's message where the settings that it mentions came from.
+    """
     try:
         return serve(config)
     except errors.Fatal as error:
-        print(f"error: {error.message}", file=sys.stderr)  # noqa: T201 -- shows the user why the node exited
+        print(f"error: {annotate_error(error.message)}", file=sys.stderr)  # noqa: T201 -- why the node exited
         return error.exit_code
     except MemoryError:
         print(f"error: the supervisor ran out of memory; {OUT_OF_MEMORY_REMEDY}", file=sys.stderr)  # noqa: T201

@@ -34,6 +34,7 @@ from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, s
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
 from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 
@@ -46,7 +47,7 @@ LEADER_LONG_POLL_TIMEOUT_MS: Final = 10_000
 LEADER_QUERY_TIMEOUT_MS: Final = 1_000
 RETRY_DELAY_S: Final = 0.1
 MIN_TRACKED_CALLS_TO_PRUNE: Final = 100
-VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.ETCD_VERSION)
+VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.read_range,

@@ -11,14 +11,13 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NodeRequest, Procedure, parse_status, require_admin
+from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STALE, WireReply
 from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
 
-ETCD_VERSION: Final = "3.6.0"
-"""The etcd version whose API this port implements. Clients use it for feature detection."""
 ALARM_NAMES: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
 _ALARM_TYPES: Final = {kind: number for number, kind in ALARM_NAMES.items()}

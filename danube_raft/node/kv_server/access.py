@@ -66,7 +66,7 @@ _UNAUTHENTICATED_MESSAGES = {
         "user"
     ),
     NO_CREDENTIALS: "the client presented neither a token nor a certificate",
-    INVALID_TOKEN: "invalid token: the user was removed or the password has changed",
+    INVALID_TOKEN: "invalid token: it has expired, the user was removed or the password has changed",
 }
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -87,7 +87,7 @@ class Access(Service):
         self._unlogged_denial_count = 0
         """Number of further rejections, which are only counted."""
         self._log_rate_limiter = LogRateLimiter(log, "denied access for %d more requests")
-        self.tokens = Tokens(replica.identity.cluster_id, keys)
+        self.tokens = Tokens(replica.identity.cluster_id, keys, replica.config.etcd_token_ttl_ms)
         replica.authorize = self.check
 
     # ---------------------------------------------------------------- authentication

@@ -5,6 +5,8 @@ The quota is replicated state, because every replica must reject the same writes
 - While the cluster has stored no quota, every member that has the setting proposes it. The first proposal wins. This
   covers a new cluster, an upgraded cluster once it reaches feature level 4, and data imported from etcd.
 - A stored quota changes only by `quota_set`, so a restart with an old configuration never undoes an admin's change.
+- The exception is a node with `set_quota_at_start`. It proposes `quota_set` if the first quota that it sees after a
+  start differs from its setting. It never reacts to a later change, so nodes with different settings do not take turns.
 - A node whose setting differs from the quota warns once per start, and again after each change of the quota.
 
 The quota never triggers a compaction, so lowering it discards neither keys nor history.
@@ -13,13 +15,14 @@ The quota never triggers a compaction, so lowering it discards neither keys nor 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from danube_raft.kv.machine import Machine
 from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.cluster_operations import QuotaInitOp, QuotaResult
+from danube_raft.wire.cluster_operations import QuotaInitOp, QuotaResult, QuotaSetOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
@@ -47,6 +50,8 @@ class QuotaService(Service):
         self._admission = admission
         self._write_service = write_service
         self._configured_quota_bytes = replica.config.quota_bytes
+        self._must_set_quota = replica.config.set_quota_at_start
+        """Whether the setting has yet to be the cluster's quota since this start."""
         self._next_proposal_at = 0
         self._last_compared_quota_bytes: int | None = None
         """The stored quota at the last comparison with the setting."""
@@ -72,13 +77,22 @@ class QuotaService(Service):
         # A node that still replays its log sees quotas that have since been replaced.
         if not self._admission.caught_up or not self._replica.role.is_member:
             return
+        self._must_set_quota &= machine.stored_quota_bytes != self._configured_quota_bytes
         if should_init_quota(machine, self._configured_quota_bytes):
-            if now >= self._next_proposal_at:
-                self._next_proposal_at = now + MAX_REQUEST_DURATION_MS
-                self._write_service.propose(QuotaInitOp(self._configured_quota_bytes))
+            self._propose(QuotaInitOp(self._configured_quota_bytes), now)
+        elif self._must_set_quota and machine.stored_quota_bytes:
+            self._propose(QuotaSetOp(self._configured_quota_bytes), now, self._on_quota_set)
         elif machine.stored_quota_bytes or machine.cluster_ms >= FEATURE_LEVEL_WAIT_MS:
             self.subscribe_to_applied_entries(False)
             self._compare_setting_with_quota(machine)
+
+    def _propose(self, op: QuotaInitOp | QuotaSetOp, now: int, on_applied: Callable[[], None] = lambda: None) -> None:
+        if now >= self._next_proposal_at:
+            self._next_proposal_at = now + MAX_REQUEST_DURATION_MS
+            self._write_service.propose(op, on_applied)
+
+    def _on_quota_set(self) -> None:
+        self._must_set_quota = False
 
     def _compare_setting_with_quota(self, machine: Machine) -> None:
         if machine.stored_quota_bytes == self._last_compared_quota_bytes:

@@ -1,12 +1,14 @@
 """Authentication tokens, which clients of the etcd port send after logging in with a password.
 
-    token = ID "." signature
+    token = ID "." signature [ "." expiry ]
 
 The ID identifies the user's login (`kv/users.py`), which changes with each password. The signature covers the account's
 secret and the cluster ID, and is keyed with the cluster key if there is one. So:
 
 - Every node verifies a token from its own state, and no node stores tokens.
-- A token does not expire. It becomes invalid only when its user's password changes or the user is removed.
+- A token becomes invalid when its user's password changes or the user is removed.
+- With `etcd_token_ttl_ms`, a token also carries its signed expiry, and a token without one is invalid. The expiry is a
+  wall-clock time, because the cluster time does not advance while the store is idle.
 - A backup is not sufficient to forge a token for a cluster with a cluster key, and a recovered cluster accepts no old
   token.
 """
@@ -15,6 +17,8 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import time
+from collections.abc import Callable
 
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, Users, password_credential_id
@@ -28,39 +32,51 @@ MAX_CACHED_TOKENS = 10_000
 class Tokens:
     """Issues and verifies the tokens of one cluster."""
 
-    def __init__(self, cluster_id: int, keys: NodeKeys | None) -> None:
+    def __init__(
+        self, cluster_id: int, keys: NodeKeys | None, ttl_ms: int = 0, wall_clock_ns: Callable[[], int] = time.time_ns
+    ) -> None:
         self._cluster_id = cluster_id
+        self._ttl_ms = ttl_ms
+        self._wall_clock_ns = wall_clock_ns
         self._signing_keys = (
             [b""] if keys is None else [derive_secret(key.secret, SIGNING_KEY_LABEL) for key in keys.cluster]
         )
         """The first key signs. During a rotation of the cluster key, both keys are accepted."""
-        self._login_key_by_token: dict[bytes, str] = {}
+        self._verified_tokens: dict[bytes, tuple[str, int]] = {}
+        """By token: its login key, and its expiry in ns or 0."""
 
     def issue(self, name: str, account: Account) -> bytes:
-        """Return the token of a user who has a password."""
-        return self._sign_token(name, account, self._signing_keys[0])
+        """Return a token for a user who has a password."""
+        expiry_suffix = b".%d" % (self._wall_clock_ns() + self._ttl_ms * 1_000_000) if self._ttl_ms else b""
+        return self._sign_token(name, account, self._signing_keys[0], expiry_suffix)
 
-    def _sign_token(self, name: str, account: Account, signing_key: bytes) -> bytes:
+    def _sign_token(self, name: str, account: Account, signing_key: bytes, expiry_suffix: bytes) -> bytes:
         login_id = password_credential_id(name, account).removeprefix(LOGIN_CREDENTIAL_PREFIX)
-        payload = b"%d %b" % (self._cluster_id, account.secret)
-        return f"{login_id}.{hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()}".encode()
+        payload = b"%d%b %b" % (self._cluster_id, expiry_suffix, account.secret)
+        signature = hashlib.blake2b(payload, key=signing_key, digest_size=16).hexdigest()
+        return f"{login_id}.{signature}".encode() + expiry_suffix
 
     def verify(self, token: bytes, users: Users) -> str:
         """Return the login key that a token authenticates. For an invalid token, the result belongs to no user."""
-        token_login_key = self._login_key_by_token.get(token)
-        if token_login_key is not None:
-            return token_login_key
-        token_login_key = LOGIN_CREDENTIAL_PREFIX + token.partition(b".")[0].decode(errors="replace")
-        key_owner = users.by_key.get(token_login_key)
-        if key_owner is None:
+        login_key, expiry_ns = self._verified_tokens.get(token) or self._verify_signature(token, users)
+        if (expiry_ns or self._ttl_ms) and expiry_ns <= self._wall_clock_ns():
             return LOGIN_CREDENTIAL_PREFIX
+        return login_key
+
+    def _verify_signature(self, token: bytes, users: Users) -> tuple[str, int]:
+        login_id, _, remainder = token.partition(b".")
+        _, separator, expiry = remainder.partition(b".")
+        login_key = LOGIN_CREDENTIAL_PREFIX + login_id.decode(errors="replace")
+        key_owner = users.by_key.get(login_key)
+        if key_owner is None:
+            return LOGIN_CREDENTIAL_PREFIX, 0
         account = users.accounts.by_name[key_owner.user]
-        if not any(
-            hmac.compare_digest(token, self._sign_token(key_owner.user, account, signing_key))
+        if (separator and not expiry.isdigit()) or not any(
+            hmac.compare_digest(token, self._sign_token(key_owner.user, account, signing_key, separator + expiry))
             for signing_key in self._signing_keys
         ):
-            return LOGIN_CREDENTIAL_PREFIX
-        if len(self._login_key_by_token) >= MAX_CACHED_TOKENS:
-            self._login_key_by_token.clear()
-        self._login_key_by_token[token] = token_login_key
-        return token_login_key
+            return LOGIN_CREDENTIAL_PREFIX, 0
+        if len(self._verified_tokens) >= MAX_CACHED_TOKENS:
+            self._verified_tokens.clear()
+        self._verified_tokens[token] = login_key, int(expiry or 0)
+        return self._verified_tokens[token]

@@ -1,0 +1,109 @@
+"""The entry point of `danube-raft-etcd`. It behaves the same under any name, such as a link called `etcd`.
+
+As in etcd, the exit code is 2 for a malformed flag and 1 for an invalid configuration. Once the node starts, the exit
+codes and the reactions to signals are those of `danube-raft node start`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.node.system import logs
+from danube_raft.node.system.inherited import reset_inherited_state
+
+from .config_file import read_options_file
+from .options import (
+    CONFIG_FILE_VARIABLE,
+    EtcdOptions,
+    FlagSyntaxError,
+    HelpRequested,
+    apply_variables,
+    parse_command_line,
+)
+from .translation import build_config, name_flags_in_error
+from .usage import format_help, format_version
+
+INVALID_CONFIGURATION, INVALID_FLAG = 1, 2
+UNSUPPORTED_SUBCOMMANDS = ("gateway", "grpc-proxy")
+STDERR_LOG_TARGETS = ("default", "stderr", "/dev/stderr", "systemd/journal")
+STDOUT_LOG_TARGETS = ("stdout", "/dev/stdout")
+
+log = logging.getLogger("danube_raft.etcd_command")
+
+
+def main() -> None:
+    """Run the command and exit."""
+    reset_inherited_state()
+    raise SystemExit(_run(sys.argv[1:]))
+
+
+def _run(arguments: Sequence[str]) -> int:
+    options = EtcdOptions()
+    try:
+        options = read_options(arguments)
+        if options["version"]:
+            return _print_text(format_version())
+        config = build_config(options)
+        _redirect_log(options)
+    except HelpRequested:
+        return _print_text(format_help())
+    except FlagSyntaxError as error:
+        print(f"error: {error} (see --help)", file=sys.stderr)
+        return INVALID_FLAG
+    except Fatal as error:
+        print(f"error: {name_flags_in_error(options, error.message)}", file=sys.stderr)
+        return INVALID_CONFIGURATION
+    logs.configure(config, "supervisor")
+    for notice in options.notices:
+        log.info("%s", notice)
+    for warning in options.warnings:
+        log.warning("%s", warning)
+    from danube_raft.node.start import run
+
+    return run(config, partial(name_flags_in_error, options))
+
+
+def read_options(arguments: Sequence[str]) -> EtcdOptions:
+    """Read the options from the sources that apply. Raises HelpRequested, FlagSyntaxError or ConfigInvalid."""
+    if arguments and arguments[0] in UNSUPPORTED_SUBCOMMANDS:
+        raise ConfigInvalid(f"the subcommand {arguments[0]} is not implemented: run it with the real etcd")
+    options = parse_command_line(arguments)
+    if options["version"]:
+        return options
+    if path := options["config-file"] or os.environ.get(CONFIG_FILE_VARIABLE):
+        options = read_options_file(Path(path))
+        options.notices.append(f"loaded {path}; as in etcd, other flags and ETCD_* variables are ignored")
+    else:
+        apply_variables(options, os.environ)
+    return options
+
+
+def _print_text(text: str) -> int:
+    # The reader of a pipe may have read enough, as `head` does.
+    with suppress(BrokenPipeError), open(1, "w", closefd=False) as stdout:
+        stdout.write(f"{text}\n")
+    return 0
+
+
+def _redirect_log(options: EtcdOptions) -> None:
+    """Point standard error, to which all processes of the node log, at the first log target. Raises ConfigInvalid."""
+    origin = options.origin("log-outputs")
+    target, *other_targets = options["log-outputs"] or ("default",)
+    if other_targets:
+        options.warnings.append(f"{origin} has several targets, and only {target} is used")
+    if target in STDOUT_LOG_TARGETS:
+        os.dup2(1, 2)
+    elif target not in STDERR_LOG_TARGETS:
+        try:
+            descriptor = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        except (OSError, ValueError) as error:
+            raise ConfigInvalid(f"cannot open the log file of {origin}: {error}") from None
+        os.dup2(descriptor, 2)
+        os.close(descriptor)

@@ -1,0 +1,124 @@
+"""Reads etcd's options from the command line and the `ETCD_*` environment variables, by etcd's rules.
+
+- A flag has one or two dashes. Its value follows `=` or a space, but the value of a boolean flag only follows `=`.
+- The last occurrence of a flag wins. `--` ends the flags, and any other argument is an error.
+- An empty variable counts as unset. A variable whose flag is also on the command line is an error.
+- With a configuration file, no other flag or variable applies (`config_file.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from danube_raft.config.variables import closest_name
+from danube_raft.errors import ConfigInvalid
+
+from .flags import FLAGS, Flag
+from .values import BOOL
+
+VARIABLE_PREFIX = "ETCD_"
+CONFIG_FILE_VARIABLE = "ETCD_CONFIG_FILE"
+
+
+class FlagSyntaxError(Exception):
+    """The command line is malformed. etcd reports this with another exit code than an invalid configuration."""
+
+
+class HelpRequested(Exception):
+    """The command line contains `--help` before any malformed flag."""
+
+
+@dataclass
+class EtcdOptions:
+    """The values of etcd's flags, from any source. A former name of a flag is stored under its current name."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    origins: dict[str, str] = field(default_factory=dict)
+    """By flag name: the flag, variable or key that specified the value, as the user wrote it."""
+    is_from_file: bool = False
+    notices: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """The notices and warnings are logged once logging is configured."""
+
+    def __getitem__(self, name: str) -> Any:
+        """Return the value of a flag, or etcd's default."""
+        flag = FLAGS[name]
+        return self.values[name] if name in self.values else flag.type.parse(flag.default)
+
+    def origin(self, name: str) -> str:
+        """Return how to refer to a flag in a message."""
+        return self.origins.get(name, f"--{name}")
+
+    def assign(self, flag: Flag, text: str, origin: str) -> None:
+        """Parse and store a value. Raises ValueError with a complete message."""
+        try:
+            value = flag.type.parse(text)
+        except ValueError as error:
+            raise ValueError(f"invalid value {text!r} for {origin}: {error}") from None
+        name = flag.current_name or flag.name
+        self.values[name], self.origins[name] = value, origin
+
+
+def parse_command_line(arguments: Sequence[str]) -> EtcdOptions:
+    """Parse the arguments. Raises HelpRequested, FlagSyntaxError, or ConfigInvalid for an argument that is no flag."""
+    options, remaining = EtcdOptions(), list(arguments)
+    while remaining and remaining[0].startswith("-") and remaining[0] != "-":
+        argument = remaining.pop(0)
+        if argument == "--":
+            break
+        name, equals_sign, text = argument[1:].removeprefix("-").partition("=")
+        if not name or name.startswith("-"):
+            raise FlagSyntaxError(f"bad flag syntax: {argument}")
+        if name in ("h", "help"):
+            raise HelpRequested
+        flag = FLAGS.get(name)
+        if flag is None:
+            suggestion = closest_name(name, FLAGS, 0.8)
+            hint = f"; did you mean --{suggestion}?" if suggestion else ""
+            raise FlagSyntaxError(f"flag provided but not defined: -{name}{hint}")
+        if not equals_sign:
+            if flag.type is not BOOL and not remaining:
+                raise FlagSyntaxError(f"flag needs an argument: -{name}")
+            text = "true" if flag.type is BOOL else remaining.pop(0)
+        try:
+            options.assign(flag, text, f"--{name}")
+        except ValueError as error:
+            raise FlagSyntaxError(str(error)) from None
+    if remaining:
+        is_boolean = remaining[0].lower() in ("true", "false")
+        hint = f": the value of a boolean flag needs an equals sign, as in --flag={remaining[0]}" if is_boolean else ""
+        raise ConfigInvalid(f"{remaining[0]!r} is not a valid flag{hint}")
+    return options
+
+
+def variable_name(flag_name: str) -> str:
+    """Return the environment variable that specifies a flag."""
+    return VARIABLE_PREFIX + flag_name.upper().replace("-", "_")
+
+
+def apply_variables(options: EtcdOptions, environment: Mapping[str, str]) -> None:
+    """Add the `ETCD_*` variables to the options of the command line. Raises ConfigInvalid."""
+    flag_by_variable = {variable_name(name): flag for name, flag in FLAGS.items() if name != "version"}
+    command_line_flags = set(options.origins.values())
+    unrecognized_variables = []
+    for variable, text in sorted(environment.items()):
+        flag = flag_by_variable.get(variable)
+        if flag is None:
+            if variable.startswith(VARIABLE_PREFIX):
+                unrecognized_variables.append(variable)
+        elif f"--{flag.name}" in command_line_flags:
+            raise ConfigInvalid(
+                f"conflicting environment variable {variable} is shadowed by the flag --{flag.name}: remove one of them"
+            )
+        elif text and options.origins.get(flag.current_name or flag.name) not in command_line_flags:
+            try:
+                options.assign(flag, text, variable)
+            except ValueError as error:
+                raise ConfigInvalid(str(error)) from None
+    if unrecognized_variables:
+        # The values are not logged, because some images keep passwords in such variables.
+        options.warnings.append(
+            f"unrecognized environment variables have no effect: {', '.join(unrecognized_variables)}"
+        )

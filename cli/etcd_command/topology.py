@@ -1,0 +1,188 @@
+"""The URLs of this member and the addresses of its peers, with etcd's defaults and checks.
+
+Like etcd, the command checks `--initial-cluster` only while the data directory holds no member. Afterwards the flag is
+often stale, and its addresses are merely places to look for peers.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from danube_raft.config import SEEDS_MAX, is_address
+from danube_raft.errors import ConfigInvalid
+
+from .flags import FLAGS
+from .options import EtcdOptions
+from .values import Url, parse_url
+
+IPV4_WILDCARD = "0.0.0.0"  # noqa: S104 -- compared, not bound
+ROUTE_TABLE = Path("/proc/net/route")
+
+
+def translate_client_urls(options: EtcdOptions) -> dict[str, Any]:
+    """Return the settings for the client and metrics URLs. Raises ConfigInvalid."""
+    listen_urls = _listen_urls(options, "listen-client-urls")
+    http_urls = _listen_urls(options, "listen-client-http-urls")
+    lacks_advertised_urls = "listen-client-urls" in options.values and "advertise-client-urls" not in options.values
+    if lacks_advertised_urls and not options.is_from_file:
+        raise ConfigInvalid("--advertise-client-urls is required when --listen-client-urls is set explicitly")
+    if http_urls and options.values.get("enable-grpc-gateway") is False:
+        raise ConfigInvalid(
+            f"{options.origin('listen-client-http-urls')} would serve the keys although the JSON gateway is disabled: "
+            "use --listen-metrics-urls instead"
+        )
+    return {
+        "etcd_listen": _join((*listen_urls, *http_urls)),
+        "etcd_advertise": _join(_advertised_urls(options, "advertise-client-urls", listen_urls)),
+        "etcd_metrics_listen": _join(_listen_urls(options, "listen-metrics-urls")),
+    }
+
+
+def translate_peer_urls(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
+    """Return the settings for the peer port and the bootstrap. Raises ConfigInvalid."""
+    listen_urls = _listen_urls(options, "listen-peer-urls")
+    if {url.scheme for url in listen_urls} not in ({"http"}, {"https"}):
+        raise ConfigInvalid(
+            f"{options.origin('listen-peer-urls')} must have only http URLs or only https URLs, because all peers use "
+            "TCP and one kind of protection"
+        )
+    advertised_urls = _advertised_urls(options, "initial-advertise-peer-urls", listen_urls)
+    name, may_bootstrap = member_name(options), options["initial-cluster-state"] == "new"
+    try:
+        urls_by_member = _read_initial_cluster(options, advertised_urls)
+    except ConfigInvalid:
+        if is_new_member:
+            raise
+        urls_by_member = {}
+    listed_urls = urls_by_member.get(name, ())
+    if listed_urls == advertised_urls or (listed_urls and _resolve(listed_urls) == _resolve(advertised_urls)):
+        # The other members know this member by the listed spelling.
+        advertised_urls = listed_urls
+    elif is_new_member and (may_bootstrap or not listed_urls):
+        raise _mismatch_error(options, listed_urls, advertised_urls)
+    peer_urls = [urls[0] for member, urls in urls_by_member.items() if member != name]
+    seeds = list(dict.fromkeys(url.address for url in (advertised_urls[0], *peer_urls)))
+    if is_new_member:
+        _check_peers(options, [advertised_urls[0], *peer_urls] if peer_urls else [], listen_urls[0].scheme)
+    if not (is_new_member and may_bootstrap):
+        seeds = list(filter(is_address, seeds))[:SEEDS_MAX]
+    return {
+        "member_name": name,
+        "raft_listen": ",".join(url.address for url in listen_urls),
+        "raft_advertise": advertised_urls[0].address,
+        "etcd_peer_urls": _join(advertised_urls),
+        "seed_nodes": seeds if peer_urls else [],
+        "may_bootstrap": may_bootstrap,
+        "etcd_max_learners": max(options["max-learners"], 1),
+    }
+
+
+def member_name(options: EtcdOptions) -> str:
+    """Return the name of this member."""
+    return str(options["name"] or FLAGS["name"].default)
+
+
+def _join(urls: tuple[Url, ...]) -> str:
+    return ",".join(url.text for url in urls)
+
+
+def _urls_or_default(options: EtcdOptions, flag_name: str) -> tuple[Url, ...]:
+    """Like etcd, treat an empty list as the default."""
+    return tuple(options[flag_name] or EtcdOptions()[flag_name])
+
+
+def _listen_urls(options: EtcdOptions, flag_name: str) -> tuple[Url, ...]:
+    urls = _urls_or_default(options, flag_name)
+    for url in urls:
+        if not url.is_unix and url.host != "localhost":
+            try:
+                ipaddress.ip_address(url.host.strip("[]"))
+            except ValueError:
+                raise ConfigInvalid(
+                    f"{options.origin(flag_name)}: expected IP in URL for binding ({url.text})"
+                ) from None
+    return urls
+
+
+def _advertised_urls(options: EtcdOptions, flag_name: str, listen_urls: tuple[Url, ...]) -> tuple[Url, ...]:
+    """Return the flag's URLs. A member that listens on 0.0.0.0 replaces the default with the host's address."""
+    urls = _urls_or_default(options, flag_name)
+    for url in urls:
+        if not url.is_unix and not url.host:
+            raise ConfigInvalid(f"{options.origin(flag_name)}: unexpected empty host ({url.text})")
+    if _join(urls) == FLAGS[flag_name].default and listen_urls[0].host == IPV4_WILDCARD and (host := _default_host()):
+        return (parse_url(f"http://{host}:{listen_urls[0].port}"),)
+    return urls
+
+
+def _default_host() -> str | None:
+    """Return the IPv4 address of the interface that has the default route, if there is one."""
+    import psutil
+
+    with suppress(OSError):
+        addresses_by_interface = psutil.net_if_addrs()
+        for interface, destination, *_ in map(str.split, ROUTE_TABLE.read_text().splitlines()):
+            for address in addresses_by_interface.get(interface, ()):
+                if destination == "00000000" and address.family == socket.AF_INET:
+                    return address.address
+    return None
+
+
+def _read_initial_cluster(options: EtcdOptions, advertised_urls: tuple[Url, ...]) -> dict[str, tuple[Url, ...]]:
+    """Return the sorted peer URLs of each listed member. Raises ConfigInvalid."""
+    text, name = options["initial-cluster"], member_name(options)
+    if text == FLAGS["initial-cluster"].default and name != FLAGS["name"].default:
+        return {name: advertised_urls}
+    origin, urls_by_member, listed_urls = options.origin("initial-cluster"), defaultdict(list), set()
+    for item in filter(None, text.split(",")):
+        member, _, url_text = item.partition("=")
+        try:
+            url = parse_url(url_text)
+        except ValueError as error:
+            raise ConfigInvalid(f"{origin} has the item {item!r}, which is not NAME=URL: {error}") from None
+        if url in listed_urls:
+            raise ConfigInvalid(f"{origin} has the duplicate URL {url.text}")
+        listed_urls.add(url)
+        urls_by_member[member].append(url)
+    return {member: tuple(sorted(urls)) for member, urls in urls_by_member.items()}
+
+
+def _resolve(urls: tuple[Url, ...]) -> list[tuple[str, str, str]]:
+    """Replace host names with addresses, so that two spellings of the same URLs are equal."""
+    resolved_urls = []
+    for url in urls:
+        host = url.host
+        with suppress(OSError, ValueError):
+            addresses = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+            host = str(min(addresses, key=lambda address: address[0] != socket.AF_INET)[4][0])
+        resolved_urls.append((url.scheme, host, url.port))
+    return sorted(resolved_urls)
+
+
+def _mismatch_error(
+    options: EtcdOptions, listed_urls: tuple[Url, ...], advertised_urls: tuple[Url, ...]
+) -> ConfigInvalid:
+    name, cluster_origin = member_name(options), options.origin("initial-cluster")
+    if not listed_urls:
+        return ConfigInvalid(
+            f'couldn\'t find local name "{name}" in the initial cluster configuration ({cluster_origin})'
+        )
+    return ConfigInvalid(
+        f"{cluster_origin} lists {name} with {_join(listed_urls)}, but {options.origin('initial-advertise-peer-urls')} "
+        f"is {_join(advertised_urls)}: specify the same URLs in both"
+    )
+
+
+def _check_peers(options: EtcdOptions, urls: list[Url], listen_scheme: str) -> None:
+    """The listen URLs decide whether peers use TLS, so a member that is listed with https must not get plaintext."""
+    for url in urls:
+        if url.scheme != listen_scheme:
+            raise ConfigInvalid(
+                f"{options.origin('initial-cluster')} lists {url.text}, but {options.origin('listen-peer-urls')} uses "
+                f"{listen_scheme}: the peer URLs of all members must have the same scheme"
+            )

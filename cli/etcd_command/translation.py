@@ -1,0 +1,222 @@
+"""Converts etcd's options to the settings of a node.
+
+The result has the lowest precedence, so `DANUBE_RAFT_*` variables reach every setting. Values that etcd accepts but a
+setting's range excludes are moved into the range, with a warning if that changes what clients see.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from typing import Any
+
+from danube_raft.config import ENV_PREFIX, Config, load
+from danube_raft.config.settings import setting_descriptions
+from danube_raft.config.values import expand_path
+from danube_raft.errors import ConfigInvalid
+from danube_raft.storage.data_dir import DataDir
+from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
+
+from .flags import FLAGS, Scope, Treatment
+from .options import EtcdOptions
+from .topology import member_name, translate_client_urls, translate_peer_urls
+from .values import LIST, NS_PER_HOUR, NS_PER_MS, parse_duration_ns
+
+FIXED_SETTINGS = {
+    "client_listen": "local",
+    "health_listen": "",
+    "etcd_access_rules": True,
+    "convert_etcd_data": True,
+}
+"""What makes a node behave like etcd whatever the flags: two ports, etcd's access rules and etcd's data directory."""
+MAX_ELECTION_TIMEOUT_MS = 50_000
+DEFAULT_JWT_TTL = "5m"
+_DURATION_RANGES_MS = {
+    "watch-progress-notify-interval": (100, 1 << 40),
+    "warning-unary-request-duration": (1, 3_600_000),
+    "corrupt-check-time": (1_000, 1 << 40),
+}
+_LOG_LEVELS = {"": "info", "debug": "debug", "info": "info", "warn": "warning"}
+
+
+def build_config(options: EtcdOptions) -> Config:
+    """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal."""
+    data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
+    settings = translate(options, _is_new_member(os.environ.get(f"{ENV_PREFIX}DATA_DIR", data_dir)))
+    for name in options.values:
+        setting = FLAGS[name].setting
+        if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
+            options.warnings.append(f"{options.origin(name)} is overridden by the environment variable {variable}")
+    if "etcd_access_rules" not in setting_descriptions():
+        for name in ("etcd_listen", "etcd_advertise"):
+            settings[name] = settings[name].split(",")[0].partition("://")[2]
+        del settings["etcd_access_rules"], settings["etcd_metrics_listen"]
+    return load(os.environ.get(f"{ENV_PREFIX}CONFIG") or None, base_values={"data_dir": data_dir, **settings})
+
+
+def _is_new_member(path_text: str) -> bool:
+    try:
+        data_dir = DataDir(expand_path(path_text))
+    except ValueError as error:
+        raise ConfigInvalid(f"data_dir = {path_text!r}: {error}") from None
+    return data_dir.etcd_member_dir() is None and (data_dir.is_new() or not data_dir.has_store())
+
+
+def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
+    """Return the value of each setting that the options determine, except `data_dir`. Raises ConfigInvalid."""
+    scopes = _active_scopes(options, is_new_member)
+    _check_rejected_flags(options, scopes)
+    _warn_about_ignored_flags(options, scopes)
+    settings = {
+        **FIXED_SETTINGS,
+        **translate_client_urls(options),
+        **translate_peer_urls(options, is_new_member),
+        **_translate_tls(options, scopes),
+        **_translate_timing(options),
+        **_translate_quota(options),
+        **_translate_compaction(options),
+        "etcd_token_ttl_ms": _token_ttl_ms(options),
+        "log_level": "debug" if options["debug"] else _LOG_LEVELS.get(options["log-level"], "error"),
+        "log_format": "text" if options["log-format"] == "console" else "json",
+    }
+    settings["insecure"] = Scope.PEER_TLS not in scopes and not os.environ.get(f"{ENV_PREFIX}CLUSTER_KEY_FILE")
+    return settings
+
+
+def name_flags_in_error(options: EtcdOptions, message: str) -> str:
+    """Append the flags that determine the settings which an error message mentions."""
+    sources = []
+    for setting in dict.fromkeys(re.findall(r"\b[a-z]+(?:_[a-z]+)+\b", message)):
+        flag_names = [flag.name for flag in FLAGS.values() if flag.setting == setting and not flag.current_name]
+        specified_names = [name for name in flag_names if name in options.values]
+        if flag_names and setting in setting_descriptions() and ENV_PREFIX + setting.upper() not in os.environ:
+            sources.append(f"{setting} is {' and '.join(map(options.origin, specified_names or flag_names[:1]))}")
+    return f"{message} [{'; '.join(sources)}]" if sources else message
+
+
+def _active_scopes(options: EtcdOptions, is_new_member: bool) -> set[Scope]:
+    client_flags = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
+    is_active = {
+        Scope.ALWAYS: True,
+        Scope.NEW_MEMBER: is_new_member,
+        Scope.CLIENT_TLS: any(url.uses_tls for name in client_flags for url in options[name]),
+        Scope.PEER_TLS: any(url.uses_tls for url in options["listen-peer-urls"]),
+    }
+    return {scope for scope in Scope if is_active[scope]}
+
+
+def _check_rejected_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
+    problems = [
+        f"{options.origin(name)} is not supported. {flag.note}"
+        for name, value in options.values.items()
+        if (flag := FLAGS[name]).treatment is Treatment.REJECTED
+        and flag.scope in scopes
+        and not flag.is_harmless(value)
+    ]
+    if problems:
+        raise ConfigInvalid(" ".join(problems))
+
+
+def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
+    """Name each flag without its value, which may be a password."""
+    for name, value in options.values.items():
+        flag, origin = FLAGS[name], options.origin(name)
+        if flag.treatment is not Treatment.TRANSLATED:
+            options.notices.append(f"{origin} is ignored. {flag.note}")
+        elif value and flag.scope not in scopes:
+            kind = "peer" if flag.scope is Scope.PEER_TLS else "client"
+            options.warnings.append(f"{origin} is ignored, as in etcd, because no {kind} URL uses TLS")
+
+
+def _translate_tls(options: EtcdOptions, scopes: Collection[Scope]) -> dict[str, Any]:
+    """Copy the TLS flags that are in scope. Raises ConfigInvalid if a TLS URL would lack its certificate."""
+    for scope, prefix, kind in ((Scope.CLIENT_TLS, "", "client"), (Scope.PEER_TLS, "peer-", "peer")):
+        has_certificate = options[f"{prefix}cert-file"] and options[f"{prefix}key-file"]
+        may_generate = options.values.get(f"{prefix}auto-tls") and not options[f"{prefix}cert-file"]
+        if scope in scopes and not has_certificate and not may_generate:
+            raise ConfigInvalid(f"a {kind} URL uses TLS, which requires --{prefix}cert-file and --{prefix}key-file")
+    return {
+        flag.setting: ",".join(value) if flag.type is LIST else value
+        for name, value in options.values.items()
+        if (flag := FLAGS[name]).is_copied and flag.scope in scopes
+    }
+
+
+def _translate_timing(options: EtcdOptions) -> dict[str, int]:
+    heartbeat_ms, election_ms = options["heartbeat-interval"], options["election-timeout"]
+    heartbeat_origin, election_origin = options.origin("heartbeat-interval"), options.origin("election-timeout")
+    if heartbeat_ms == 0:
+        raise ConfigInvalid(f"{heartbeat_origin} must be greater than 0")
+    if not 5 * heartbeat_ms <= election_ms <= MAX_ELECTION_TIMEOUT_MS:
+        raise ConfigInvalid(
+            f"{election_origin} ({election_ms} ms) must be at least 5 times {heartbeat_origin} ({heartbeat_ms} ms), "
+            f"and at most {MAX_ELECTION_TIMEOUT_MS} ms"
+        )
+    election_ms = max(election_ms, 50)
+    settings = {
+        "heartbeat_ms": max(heartbeat_ms, 10),
+        "election_min_ms": election_ms,
+        "election_max_ms": 2 * election_ms,
+    }
+    for name, (low_ms, high_ms) in _DURATION_RANGES_MS.items():
+        if options[name] > 0:
+            settings[FLAGS[name].setting] = min(max(options[name] // NS_PER_MS, low_ms), high_ms)
+    return settings
+
+
+def _translate_quota(options: EtcdOptions) -> dict[str, Any]:
+    requested_bytes = options["quota-backend-bytes"]
+    if requested_bytes == 0:
+        return {}
+    # A negative value disables etcd's quota.
+    quota_bytes = (
+        MAX_QUOTA_BYTES if requested_bytes < 0 else min(max(requested_bytes, MIN_QUOTA_BYTES), MAX_QUOTA_BYTES)
+    )
+    if quota_bytes != requested_bytes:
+        options.warnings.append(
+            f"{options.origin('quota-backend-bytes')} is outside the supported range: the quota is {quota_bytes} bytes"
+        )
+    return {"quota_bytes": quota_bytes, "set_quota_at_start": True}
+
+
+def _translate_compaction(options: EtcdOptions) -> dict[str, int]:
+    """A bare number means hours or revisions. In the mode `revision`, etcd counts the nanoseconds of a duration."""
+    text, is_by_revision = options["auto-compaction-retention"] or "0", options["auto-compaction-mode"] == "revision"
+    try:
+        if re.fullmatch(r"\+?[0-9]{1,18}", text):
+            retention = int(text) * (1 if is_by_revision else NS_PER_HOUR)
+        else:
+            retention = parse_duration_ns(text)
+    except ValueError:
+        retention = -1
+    if not 0 <= retention < 1 << 63:
+        raise ConfigInvalid(
+            f"invalid value {text!r} for {options.origin('auto-compaction-retention')}: expected a number of "
+            f"{'revisions' if is_by_revision else 'hours, or a duration such as 30m'}"
+        )
+    if retention == 0:
+        return {"history_max_events": 0}
+    if is_by_revision:
+        return {"history_retention_revisions": retention}
+    return {"history_retention_ms": max(retention // NS_PER_MS, 1_000)}
+
+
+def _token_ttl_ms(options: EtcdOptions) -> int:
+    """Return the lifetime of a token, or 0 for no limit. Raises ConfigInvalid."""
+    token_type, *items = options["auth-token"].split(",")
+    token_options = {name: value for name, _, value in (item.partition("=") for item in items)}
+    origin = options.origin("auth-token")
+    if token_type == "simple":  # noqa: S105 -- not a secret
+        return int(options["auth-token-ttl"]) * 1_000
+    if token_type != "jwt":  # noqa: S105
+        raise ConfigInvalid(f"{origin} must start with simple or jwt")
+    if "priv-key" not in token_options:
+        raise ConfigInvalid(
+            f"{origin} without priv-key is not supported, because tokens of another issuer are rejected"
+        )
+    options.notices.append(f"the keys in {origin} are not used, because the nodes sign tokens with their own secrets")
+    try:
+        return max(parse_duration_ns(token_options.get("ttl", DEFAULT_JWT_TTL)) // NS_PER_MS, 1)
+    except ValueError as error:
+        raise ConfigInvalid(f"invalid option ttl in {origin}: {error}") from None

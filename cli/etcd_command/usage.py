@@ -1,0 +1,71 @@
+"""The output of `--help` and `--version`, in the forms that etcd's launchers parse.
+
+envtest looks for a line that starts with a flag. kwok takes the first `Version: X.Y.Z`, and Kubespray searches for the
+version that it expects.
+"""
+
+from __future__ import annotations
+
+import platform
+import textwrap
+
+from danube_raft.version import ETCD_VERSION, __version__
+
+from .flags import FLAGS, Flag, Treatment
+
+USAGE = """\
+Usage:
+
+  danube-raft-etcd [flags]
+    Start a danube-raft node with the flags of etcd 3.4 to 3.7.
+
+  danube-raft-etcd --config-file PATH
+    Start a node with etcd's configuration file.
+
+Each flag can also be specified in an environment variable, such as ETCD_DATA_DIR for --data-dir.
+DANUBE_RAFT_* variables specify the node's own settings, and override the flags."""
+TITLES = {
+    Treatment.TRANSLATED: "Translated flags",
+    Treatment.REJECTED: "Rejected flags",
+    Treatment.IGNORED: "Ignored flags",
+}
+_GO_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+def format_version() -> str:
+    """Return etcd's four lines, and a fifth line that names the real program."""
+    machine = platform.machine()
+    return (
+        f"etcd Version: {ETCD_VERSION}\n"
+        "Git SHA: none\n"
+        "Go Version: none\n"
+        f"Go OS/Arch: linux/{_GO_ARCHITECTURES.get(machine, machine)}\n"
+        f"This is not etcd, but danube-raft {__version__}, which implements etcd's flags and its v3 API."
+    )
+
+
+def format_help() -> str:
+    """Return the usage and all flags."""
+    lines = [USAGE]
+    for treatment, title in TITLES.items():
+        lines.append(f"\n{title}:")
+        for flag in FLAGS.values():
+            if flag.treatment is treatment:
+                lines.append(f"  --{flag.name} {flag.type.placeholder}".rstrip())
+                # A wrapped line must not start with a flag.
+                description = describe_flag(flag).replace(" `--", "\0`--")
+                wrapped_lines = textwrap.wrap(description, 100, break_on_hyphens=False)
+                lines += ["    " + line.replace("`", "").replace("\0", " ") for line in wrapped_lines]
+    return "\n".join(lines)
+
+
+def describe_flag(flag: Flag) -> str:
+    """Return the description of a flag, in Markdown."""
+    if flag.current_name:
+        return f"Former name of `--{flag.current_name}`."
+    sentences = (
+        flag.setting and f"Sets `{flag.setting}`.",
+        flag.default not in ("", "0", "false") and f"The default is `{flag.default}`.",
+        flag.note,
+    )
+    return " ".join(sentence for sentence in sentences if sentence)
