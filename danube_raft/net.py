@@ -99,7 +99,7 @@ def ipc_url(endpoint: str) -> str:
 def is_ip_address(address: str) -> bool:
     """Whether the host in `host:port` is an IP address and needs no lookup."""
     try:
-        ipaddress.ip_address(_parse_host(address))
+        ipaddress.ip_address(parse_host(address))
     except ValueError:
         return False
     return True
@@ -107,7 +107,7 @@ def is_ip_address(address: str) -> bool:
 
 def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
-    failures = {host: _dns_failures.get(host) for host in map(_parse_host, addresses)}
+    failures = {host: _dns_failures.get(host) for host in map(parse_host, addresses)}
     descriptions = [
         f"{host!r} ({failure.reason})"
         for host, failure in failures.items()
@@ -131,7 +131,7 @@ def resolve_in_background(
     to `preferred_address`, that is the result. Raises ValueError for an invalid host name, and RuntimeError if the
     process cannot start another thread.
     """
-    if not _HOST_NAME.fullmatch(_parse_host(address)):
+    if not _HOST_NAME.fullmatch(parse_host(address)):
         raise ValueError("not a valid host name")
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
     result_socket_address = f"inproc://resolver-{next(_resolver_ids)}"
@@ -195,7 +195,7 @@ def resolve(address: str, preferred_address: str = "") -> str:
 
 def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
     """Map each literal address of `host:port` to its address family and socket address."""
-    host, port = _parse_host(address), address.rpartition(":")[2]
+    host, port = parse_host(address), address.rpartition(":")[2]
     _dns_failures.setdefault(host, _DnsFailure(time.monotonic() + SLOW_LOOKUP_S, "the DNS server is not responding"))
     try:
         address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -209,7 +209,7 @@ def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
 
 def is_ipv6_only(address: str) -> bool:
     """Whether the host in `host:port` is an IPv6 address, or had only IPv6 addresses at its last lookup."""
-    return address.startswith("[") or _is_ipv6_only_by_host.get(_parse_host(address), False)
+    return address.startswith("[") or _is_ipv6_only_by_host.get(parse_host(address), False)
 
 
 def can_bind_ipv6(host: str) -> bool:
@@ -271,5 +271,6 @@ def _find_first_responder(candidates: Mapping[str, tuple[int, Any]]) -> str:
     return ""
 
 
-def _parse_host(address: str) -> str:
+def parse_host(address: str) -> str:
+    """Return the host of `host:port`, without the brackets of an IPv6 address."""
     return address.rpartition(":")[0].strip("[]")

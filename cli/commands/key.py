@@ -238,7 +238,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
     """Write new key files that only their owner can read. Leaves no new file if one exists or cannot be written."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
-    from danube_raft.wire.credentials import encode_key_line
+    from danube_raft.wire.credentials import encode_key_file
 
     for name in files:
         if os.path.lexists(name):
@@ -249,7 +249,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
             path.touch(0o600, exist_ok=False)
             undo.callback(path.unlink)
             with path.open("w") as file:
-                file.write("".join(f"{encode_key_line(key)}\n" for key in keys))
+                file.write(encode_key_file(keys))
                 _fsync(file)
             sync_directory(path.parent)
         undo.pop_all()

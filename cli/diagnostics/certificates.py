@@ -1,4 +1,4 @@
-"""The `doctor` check for the certificates of the etcd ports."""
+"""The `doctor` check for the certificates of the etcd ports and the Raft ports."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ CERTIFICATE_WARNING_DAYS = 14
 
 
 def check_certificates(survey: Survey) -> list[Finding]:
-    """The certificates that the etcd ports use: expiry by the node's clock, and failed reloads."""
+    """Expiry by the node's clock, failed reloads, and failing deliveries of the cluster key."""
     findings, days_until_expiry = [], []
     for node in survey.nodes_with_diagnostics:
         diagnostics = node.diagnostics
+        if error := diagnostics.get("key_delivery_error"):
+            findings.append(Finding(PROBLEM, f"{node.name} {error}", "see the logs of both nodes"))
         if error := diagnostics.get("etcd_reload_error"):
             text = f"{node.name} cannot reload its certificates: {error}"
             findings.append(Finding(WARNING, text, "fix the files before the node restarts"))

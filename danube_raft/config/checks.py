@@ -36,6 +36,7 @@ def validate_config(config: Config) -> None:
         "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
     _check_cluster_key(config)
+    _check_key_delivery(config)
     _check_addresses(config)
     check_member_settings(config)
     _check_history_retention(config)
@@ -119,6 +120,38 @@ def _check_cluster_key(config: Config) -> None:
         # A pipe can be read only once, and the node must read the cluster key at startup.
         if not stat.S_ISFIFO(_file_mode("cluster_key_file", config.cluster_key_file)):
             credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
+
+
+def _check_key_delivery(config: Config) -> None:
+    certificate_files = (
+        "raft_key_file",
+        "raft_ca_file",
+        "raft_client_cert_file",
+        "raft_client_key_file",
+        "raft_crl_file",
+    )
+    for name in (*certificate_files, "raft_allowed_cns", "raft_allowed_hostnames"):
+        _require(config.raft_cert_file or not getattr(config, name), f"{name} needs raft_cert_file")
+    if not config.has_key_delivery:
+        return
+    from danube_raft.config import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+
+    enabling_setting = "raft_cert_file" if config.raft_cert_file else "raft_auto_tls"
+    for name in ("insecure", "cluster_key_file"):
+        _require(not getattr(config, name), f"{name} and {enabling_setting} are mutually exclusive")
+    _require(
+        config.raft_client_cert_file or not config.raft_client_key_file,
+        "raft_client_key_file needs raft_client_cert_file",
+    )
+    for name in ("raft_cert_file", *certificate_files):
+        path = getattr(config, name)
+        _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
+    for name in ("raft_allowed_cns", "raft_allowed_hostnames"):
+        names = getattr(config, name)
+        _require(not names or peer_certificates.split_names(names), f"{name} = {names!r} lists no name")
+    for is_listener in (True, False):
+        peer_certificates.build_peer_context(config, is_listener=is_listener)
+    peer_certificates.read_revoked_serials(config)
 
 
 def _file_mode(setting_name: str, path: str) -> int:

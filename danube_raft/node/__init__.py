@@ -6,6 +6,7 @@
     log_writer/   core process: writes the log to disk
     etcd/         optional process: translates etcd's API into requests to the kv-server
     bootstrap/    runs in the supervisor's process until the node belongs to a cluster
+    key_delivery/ runs in the supervisor's process: peer certificates deliver the cluster key
     embed/        starts a node from a Python application, as processes or as threads
     transport/    the event loop and the ZeroMQ sockets
     system/       interfaces to the operating system

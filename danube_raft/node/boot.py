@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import os
 from dataclasses import asdict
+from pathlib import Path
 from typing import NamedTuple, Self
 
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
+from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import codec, peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
@@ -89,7 +91,9 @@ def reply_to_prepare_init(
 
 
 def read_cluster_keys(config: Config) -> tuple[ClusterKey, ...]:
-    """Read the cluster keys; empty if `cluster_key_file` is not set. Raises ConfigInvalid."""
+    """Read the cluster keys; empty if the node uses none, or has yet to receive them. Raises Fatal."""
+    if config.has_key_delivery:
+        return read_delivered_keys(Path(config.data_dir))
     return read_file(config.cluster_key_file, ClusterKey) if config.cluster_key_file else ()
 
 
@@ -108,6 +112,7 @@ def next_boot(
     stored_identity = data_dir.read_identity()
     if stored_identity is None:
         raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
+    assert cluster_keys or not config.has_key_delivery, "the processes start once the node has the cluster key"
     assert stored_identity.cluster_id, "the processes start once the node belongs to a cluster"
     identity = Identity(
         stored_identity.node_id, stored_identity.cluster_id, data_dir.next_boot_epoch(), stored_identity.key

@@ -44,7 +44,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
     Raises Corrupt if there is no other node to rejoin, DiskFailed if the disk loses data repeatedly, or NewerFormat.
     """
     old_identity = data_dir.last_known_identity()
-    configuration = _newest_configuration(data_dir)
+    configuration = read_newest_configuration(data_dir)
     current_and_former_node_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
     has_other_members = bool(current_and_former_node_ids) and any(
         member.node_id not in current_and_former_node_ids for member in configuration.members
@@ -83,7 +83,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
     )
 
 
-def _newest_configuration(data_dir: DataDir) -> Configuration:
+def read_newest_configuration(data_dir: DataDir) -> Configuration:
     """Return the newest configuration in the intact part of the log, else the bootstrap one, else an empty one."""
     if is_directory(data_dir.log_path):
         # Imported lazily because RocksDB takes 20 MiB of memory and the supervisor rarely needs it.

@@ -2,11 +2,12 @@
 
 1. `locked_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if
    authentication is enabled, and a new store in a data directory of etcd.
-2. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
+2. `provide_cluster_keys` waits for the cluster key, if peer certificates deliver it (`key_delivery/`).
+3. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
    authoritative and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it
    picks a random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes
    through the bootstrap phase (`bootstrap/handler.py`).
-3. The supervisor starts the three core processes, and restarts them when one fails.
+4. The supervisor starts the three core processes, and restarts them when one fails.
 
 Every step can be interrupted at any point; the next start repeats it.
 """
@@ -52,6 +53,7 @@ from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
+from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
@@ -99,6 +101,44 @@ def _check_store_in_etcd_dir(data_dir: DataDir, etcd_member_dir: Path) -> None:
         "etcd's data, run `danube-raft node recover --from` with a new data directory. Otherwise, move it away",
         etcd_member_dir,
     )
+
+
+@contextmanager
+def provide_cluster_keys(
+    config: Config,
+    data_dir: DataDir,
+    stop_descriptors: tuple[int, ...],
+    known_keys: tuple[ClusterKey, ...],
+    list_recipients: Callable[[], tuple[str, ...] | None],
+    view: NodeView | None = None,
+) -> Iterator[tuple[ClusterKey, ...] | None]:
+    """Yield the node's cluster keys, or None if one of `stop_descriptors` became readable first. Raises Fatal.
+
+    Without key delivery, they are `known_keys`. With it, the node waits for them and then delivers them to others.
+    """
+    if not config.has_key_delivery:
+        if not known_keys and has_delivered_keys(data_dir.path):
+            log.warning(
+                "this node ran with peer certificates, but raft_cert_file is not set: it cannot communicate with "
+                "nodes that still use them. Set raft_cert_file again, or restart all nodes without it and delete "
+                "cluster.key from their data directories"
+            )
+        yield known_keys
+        return
+    from danube_raft.node.key_delivery.provision import start_key_delivery  # noqa: PLC0415 -- it imports ssl
+
+    status_view = view or NodeView()
+
+    def show_wait_reason(reason: str) -> None:
+        status_view.wait_reason = lambda: reason
+
+    sender = start_key_delivery(config, data_dir, stop_descriptors, list_recipients, show_wait_reason)
+    if sender is None:
+        yield None
+        return
+    status_view.key_delivery_error = sender.describe_failures
+    with closing(sender):
+        yield sender.keys
 
 
 def ensure_cluster(
@@ -189,12 +229,17 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         os.chdir(config.data_dir)
         view = NodeView()
         view.log_relay = log_relay
-        with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
-            systemd.notify_status("waiting for its seed nodes")
-            if ensure_cluster(config, data_dir, stop_descriptors, view, cluster_keys):
+        systemd.notify_status("waiting for its seed nodes")
+        with (
+            closing(HealthPort(config, view)) if config.health_listen else nullcontext(),
+            provide_cluster_keys(
+                config, data_dir, stop_descriptors, cluster_keys, lambda: view.key_recipients, view
+            ) as keys,
+        ):
+            if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
-                        config, data_dir, stop_descriptors, view, cluster_keys, application_pipe is not None, systemd
+                        config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd
                     ).run()
             return stop_request.exit_code
 

@@ -5,6 +5,7 @@
     boot_epoch.json number of the current start; increases monotonically
     identity.json   node ID, cluster ID, and the previous node IDs of this directory
     node.key        the node's secret key, which is tied to its node ID
+    cluster.key     the cluster key, if peer certificates have delivered it (`cluster_key_file.py`)
     founding.json   the founding record: the cluster that this node agreed to bootstrap, if it was started with seeds
     log/            the RocksDB database of the log (`log_store.py`)
     mark            what the log is known to have contained (`durable_mark.py`); created before the identity
@@ -34,7 +35,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
-from danube_raft.storage import auth_marker, durable_mark
+from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
 from danube_raft.storage.files import DISK, exists, make_private
@@ -79,6 +80,7 @@ _STATE_FILES = frozenset(
 """The files that hold a node's persistent state. A directory without them is treated as new."""
 _KNOWN_DATA_DIR_ENTRIES = _STATE_FILES | {
     "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR,
+    cluster_key_file.FILE_NAME, f"{cluster_key_file.FILE_NAME}.tmp",
     SET_ASIDE, TEMP_DIR_NAME,
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 import base64
 import binascii
 import codecs
+from collections.abc import Iterable
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -77,6 +78,11 @@ def encode_key_line(key: ClusterKey | UserKey) -> str:
     """Encode a key as a line of a key file."""
     key_bytes = bytes((VERSION,)) + key[0] + key[1]
     return _KEY_LINE_PREFIXES[type(key)] + base64.urlsafe_b64encode(key_bytes + crc32(key_bytes).to_bytes(4)).decode()
+
+
+def encode_key_file(keys: Iterable[ClusterKey | UserKey]) -> str:
+    """Encode keys as the text of a key file."""
+    return "".join(f"{encode_key_line(key)}\n" for key in keys)
 
 
 def decode_key_file(data: bytes) -> str:

@@ -509,6 +509,12 @@ class SupervisorReport(NamedTuple):
     status: SupervisorDiagnostics
 
 
+class KeyRecipients(NamedTuple):
+    """From consensus: the addresses at which a node may be waiting for the cluster key (`node/key_delivery/`)."""
+
+    addresses: tuple[str, ...]
+
+
 class MetricsRequest(NamedTuple):
     """From the etcd process: request the node's metrics. The reply is MetricsReply."""
 
@@ -530,7 +536,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | ReportRequest | ReportReply | BuildReport | MemoryCapacity
+    | ReportRequest | ReportReply | BuildReport | MemoryCapacity | KeyRecipients
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

@@ -398,6 +398,8 @@ class SupervisorDiagnostics(
     """Unix time in milliseconds of the last restart; 0 if there was none."""
     etcd_unready: str
     """Why the etcd port keeps the node from being ready; empty if it does not."""
+    key_delivery_error: str
+    """Why the node cannot deliver the cluster key to other nodes; empty if no delivery is failing."""
 
 
 class HostDiagnostics(TypedDict, total=False):

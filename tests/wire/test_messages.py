@@ -81,6 +81,7 @@ LOCAL_MESSAGES = [
     local.CompareEntry(6, ENTRY),
     local.EntryCompared(6, True),
     local.MemoryCapacity(9, 4),
+    local.KeyRecipients(("a:1", "b:2")),
 ]  # fmt: skip
 
 

@@ -12,6 +12,7 @@
 - Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
   node never guesses which of two clusters is correct: it reports the conflict and is not ready. The exception is a
   node that this cluster has removed, which may belong to another cluster.
+- With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import Boot, reply_to_prepare_init
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
-from danube_raft.node.handler import PEERS, Envelope
+from danube_raft.node.handler import PEERS, SUPERVISOR, Envelope
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration, unpack_configuration
+from danube_raft.wire.local import KeyRecipients
 
 PROBE_INTERVAL_MS = 1_000
 SEED_PROBE_INTERVAL_MS = 5_000
@@ -62,6 +64,7 @@ class Discovery:
         )
         self._is_connectable = is_address(self._config.raft_address)
         self._next_probe_at = self._next_join_due_at = 0
+        self._key_recipients: set[str] | None = None
         self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
         and this cluster has not removed the seed."""
@@ -97,6 +100,8 @@ class Discovery:
         if core.role != "leader":
             self._raise_if_removed(core)
         self._send_probes(core, now)
+        if self._config.has_key_delivery:
+            self._report_key_recipients(core, now)
         # An uncommitted configuration may be lost, and this node's membership with it.
         newest_configuration = self._newest_configuration(core)
         own_member = (newest_configuration if newest_configuration.members else self._nodes.configuration).member(
@@ -138,6 +143,16 @@ class Discovery:
             self._next_probe_at = now + interval_ms
             for address in sorted(target_addresses):
                 self._prober.probe(address)
+
+    def _report_key_recipients(self, core: Core, now: int) -> None:
+        """Name the silent members and added addresses. A seed that is neither must not receive the cluster key."""
+        addresses: set[str] = set()
+        # Followers exchange no messages, so they would all appear silent to each other.
+        if core.leader_id in (0, self._identity.node_id):
+            addresses = self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now)
+        if addresses != self._key_recipients:
+            self._key_recipients = addresses
+            self._outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
 
     def receive(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
         if info.node_id == self._identity.node_id or not info.cluster_id:

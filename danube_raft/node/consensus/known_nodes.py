@@ -281,6 +281,14 @@ class KnownNodes:
             self._last_message_at.get(node_id), now
         )
 
+    def silent_addresses(self, now: int) -> set[str]:
+        """The addresses of the silent members and joining nodes."""
+        return {
+            address
+            for node_id, address in self.addresses.items()
+            if node_id not in self._former_members and self.is_silent(node_id, now)
+        }
+
     def silent_ms(self, node_id: int, now: int) -> int | None:
         """Return the time since the node's last message; None if it has sent none since this process started."""
         contact_at = self._last_message_at.get(node_id)

@@ -15,6 +15,8 @@ from danube_raft.wire import peer
 PROBE_INTERVAL_MS = 400
 REPLY_MAX_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
+POLL_MAX_AGE_MS = 5_000
+"""How long after the last poll an address still counts as awaited."""
 CACHED_ADDRESSES_MAX = 64
 
 
@@ -51,6 +53,16 @@ class NodeProber:
             self._last_probe_time_by_address[address] = now
             self.probe(address)
         return self._probe_results_by_address.get(address)
+
+    def unresponsive_addresses(self, now: int) -> set[str]:
+        """The addresses that were recently passed to `poll` and have no recent reply."""
+        results = self._probe_results_by_address
+        return {
+            address
+            for address, probed_at in self._last_probe_time_by_address.items()
+            if now - probed_at <= POLL_MAX_AGE_MS
+            and (address not in results or probed_at - results[address].received_at > REPLY_MAX_AGE_MS)
+        }
 
     def record_reply(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
         if address in self._last_probe_time_by_address:

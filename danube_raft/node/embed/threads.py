@@ -27,12 +27,12 @@ from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.embed.log_queue import LogQueue
 from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
 from danube_raft.node.rejoin import assign_new_id
-from danube_raft.node.start import ensure_cluster, locked_data_dir
+from danube_raft.node.start import ensure_cluster, locked_data_dir, provide_cluster_keys
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, drain
 from danube_raft.node.wiring import build_handler
-from danube_raft.wire.local import Ready, StatusReport, Stop, SupervisorReport
+from danube_raft.wire.local import KeyRecipients, Ready, StatusReport, Stop, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 THREAD_JOIN_TIMEOUT_S = 10
@@ -46,6 +46,7 @@ class ThreadedNode:
 
     def __init__(self, config: Config) -> None:
         self._config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
+        self._key_recipients: tuple[str, ...] | None = None
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
         self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
@@ -89,11 +90,15 @@ class ThreadedNode:
         try:
             check_libzmq()
             cluster_keys = read_cluster_keys(self._config)
-            with locked_data_dir(self._config, inheritable=False) as data_dir:
-                if ensure_cluster(
-                    self._config, data_dir, (self._stop_signal_read_socket.fileno(),), cluster_keys=cluster_keys
-                ):
-                    self._serve(next_boot(self._config, data_dir, cluster_keys), log_queue)
+            stop_descriptors = (self._stop_signal_read_socket.fileno(),)
+            with (
+                locked_data_dir(self._config, inheritable=False) as data_dir,
+                provide_cluster_keys(
+                    self._config, data_dir, stop_descriptors, cluster_keys, lambda: self._key_recipients
+                ) as keys,
+            ):
+                if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):
+                    self._serve(next_boot(self._config, data_dir, keys), log_queue)
                     for error in self._errors:
                         if isinstance(error, RaftStateLost):
                             assign_new_id(self._config, data_dir, error.message)
@@ -139,6 +144,8 @@ class ThreadedNode:
                 for message in drain(edge):
                     if isinstance(message, Ready):
                         unready_processes.discard(message.name)
+                    elif isinstance(message, KeyRecipients):
+                        self._key_recipients = message.addresses
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
                         if status.get("applied_index", 0) > applied_index:

@@ -52,7 +52,7 @@ from danube_raft.node.transport.loop import drain, monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.credentials import ClusterKey
-from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
+from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 SUPERVISOR_STALL_THRESHOLD_MS = 1_000
@@ -344,6 +344,8 @@ class Supervisor:
                 child.view.record_progress(now)
                 if all(other_child.view.ready for other_child in self._children):
                     self._mark_ready(now)
+            elif isinstance(message, KeyRecipients):
+                self._view.key_recipients = message.addresses
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
                 self._error = self._error if is_root_cause(self._error) else child.error

@@ -1,0 +1,96 @@
+"""The rules by which the nodes of an address list obtain one cluster key. This module does no I/O.
+
+Invariant: at any time, all nodes of the list that have a key have the same key.
+
+A node without a key issues a random *ticket*. It accepts a request only with its current ticket. A restart voids the
+ticket, and so does a confirmation. The node at the lowest address generates a key after two passes over all nodes:
+
+    pass 1: collect the tickets      T      pass 2: ConfirmNoKey(ticket)      generate, if the own ticket is still valid
+
+A confirmed ticket shows that the node had no key between the two passes, so no node had a key at the instant T. An
+older key can then exist only in a delivery that is in flight from a node that has since lost its disk. That delivery
+quotes a ticket from before T, which pass 2 has voided. One pass would not be enough, because a key can move to a node
+that has responded, from a node that loses its disk before it responds.
+
+A node that is down, or that has a key, issues no ticket and thereby prevents a new key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from typing import TypeAlias
+
+from danube_raft.wire.credentials import KEY_BYTES, ClusterKey, parse_keys
+from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
+
+TICKET_BYTES = 16
+
+GenerationAttempt: TypeAlias = Generator[tuple[str, ConfirmNoKey | None], DeliveryMessage | str, str]
+"""Yields an address and a request, or None to fetch the greeting. It is resumed with the response, or with the reason
+why there is none. It returns the reason why it generated no key."""
+
+
+class KeyAgreement:
+    """The state of a node without a key, from the start of its process until `keys` is set."""
+
+    def __init__(
+        self, own_address: str, addresses: Iterable[str], may_generate: bool, random_bytes: Callable[[int], bytes]
+    ) -> None:
+        self.keys: tuple[ClusterKey, ...] = ()
+        self._own_address = own_address
+        self._random_bytes = random_bytes
+        self.greeting = KeyWanted(random_bytes(TICKET_BYTES), tuple(sorted({*addresses})), may_generate)
+
+    def handle_request(self, request: ConfirmNoKey | DeliverKey) -> TicketReply:
+        """Serve a request of a verified node. Raises ConfigInvalid if a delivered key is malformed."""
+        if not self._is_valid(request.ticket):
+            return TicketReply(False)
+        if isinstance(request, DeliverKey):
+            self.keys = parse_keys(request.key_file, ClusterKey, "the delivered text")
+        else:
+            self.greeting = self.greeting._replace(ticket=self._random_bytes(TICKET_BYTES))
+        return TicketReply(True)
+
+    def attempt_generation(self) -> GenerationAttempt:
+        """Generate the key if this node is responsible and no node has a key.
+
+        Every node makes the first pass, so that each can report what is wrong with the others.
+        """
+        own_greeting = self.greeting
+        tickets: dict[str, bytes] = {}
+        addresses_by_obstacle: dict[str, list[str]] = {}
+        for address in own_greeting.addresses:
+            greeting = own_greeting if address == self._own_address else (yield address, None)
+            if not isinstance(greeting, KeyWanted):
+                addresses_by_obstacle.setdefault(str(greeting), []).append(address)
+            elif obstacle := self._describe_disagreement(greeting):
+                addresses_by_obstacle.setdefault(obstacle, []).append(address)
+            else:
+                tickets[address] = greeting.ticket
+        obstacles = [f"{', '.join(addresses)}: {obstacle}" for obstacle, addresses in addresses_by_obstacle.items()]
+        if not own_greeting.may_generate:
+            return "; ".join(["this node joins an existing cluster, which must have added its address", *obstacles])
+        if obstacles:
+            return "; ".join(obstacles)
+        # The list may contain this node under another name than the advertised one, so the ticket identifies it.
+        if tickets[own_greeting.addresses[0]] != own_greeting.ticket:
+            return f"{own_greeting.addresses[0]} has the lowest address and generates the key"
+        for ticket, address in {ticket: address for address, ticket in tickets.items()}.items():
+            if ticket != own_greeting.ticket and (yield address, ConfirmNoKey(ticket)) != TicketReply(True):
+                return f"{address} has not confirmed that it has no key"
+        if self._is_valid(own_greeting.ticket):
+            # No secret key is known for this admin key. `danube-raft key admin` replaces it if necessary.
+            self.keys = (ClusterKey(self._random_bytes(KEY_BYTES), self._random_bytes(KEY_BYTES)),)
+        return ""
+
+    def _is_valid(self, ticket: bytes) -> bool:
+        return not self.keys and ticket == self.greeting.ticket
+
+    def _describe_disagreement(self, greeting: KeyWanted) -> str:
+        if not self.greeting.may_generate:
+            return ""
+        if not greeting.may_generate:
+            return "it waits for the key of an existing cluster"
+        if greeting.addresses != self.greeting.addresses:
+            return f"it lists the nodes {','.join(greeting.addresses)}, not {','.join(self.greeting.addresses)}"
+        return ""

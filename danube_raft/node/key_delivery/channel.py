@@ -1,0 +1,216 @@
+"""A TLS connection between two nodes, whose other end has passed every check of its certificate.
+
+The checks are etcd's. Both ends verify the CA, the validity period, the revocation list and the allowed names. The
+dialer also verifies that the certificate is valid for the host that it dialed, and the listener that it is valid for
+the connection's source address. The files are read for every connection, so that renewed files apply immediately.
+
+All calls block, with a timeout. They run in threads that do nothing else.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+from danube_raft.config import Config
+from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
+from danube_raft.errors import ConfigInvalid
+from danube_raft.net import parse_host
+from danube_raft.node.key_delivery.tls_stream import TlsStream
+from danube_raft.wire import key_delivery
+from danube_raft.wire.codec import Malformed
+from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, CertificateRejected, DeliveryMessage
+
+CONNECT_TIMEOUT_S = 3.0
+IO_TIMEOUT_S = 10.0
+"""The limit for a whole connection, from the handshake to the last message."""
+REASON_MAX_CHARS = 500
+
+ExpectedMessage = TypeVar("ExpectedMessage", bound=DeliveryMessage)
+
+
+class ChannelFailed(Exception):
+    """The text is a clause that gives the cause. "It" refers to the other end."""
+
+
+class NotListening(ChannelFailed):
+    """No connection could be established, which is normal while a node is down."""
+
+
+class OtherProtocol(ChannelFailed):
+    """The other end does not serve key delivery."""
+
+
+class ProbeReceived(OtherProtocol):
+    """The other end only tests whether etcd is running."""
+
+
+class Channel:
+    """Sends and receives the messages of key delivery. Only `dial` and `accept` create it."""
+
+    def __init__(self, connection: TlsStream) -> None:
+        self._connection = connection
+
+    def send(self, message: DeliveryMessage) -> None:
+        self._connection.sendall(key_delivery.pack(message))
+
+    def receive(self, *expected_types: type[ExpectedMessage]) -> ExpectedMessage:
+        """Receive one message. Raises ConnectionError if the other end has closed the connection."""
+        message = key_delivery.unpack(self._read(int.from_bytes(self._read(key_delivery.LENGTH_BYTES))))
+        if isinstance(message, CertificateRejected):
+            raise ChannelFailed(f"it rejects this node's certificate, {_make_printable(message.reason)}")
+        if not isinstance(message, expected_types):
+            raise Malformed(f"{type(message).__name__} is unexpected")
+        return message
+
+    def _read(self, size: int) -> bytes:
+        data = b""
+        while len(data) < size:
+            data += self._connection.recv(size - len(data))
+        return data
+
+
+def connect(address: str) -> socket.socket:
+    """Open a TCP connection to a Raft address. Raises NotListening."""
+    try:
+        connection = socket.create_connection((parse_host(address), int(address.rpartition(":")[2])), CONNECT_TIMEOUT_S)
+    except (OSError, ValueError) as error:
+        raise NotListening(f"cannot connect ({getattr(error, 'strerror', None) or error})") from None
+    connection.settimeout(IO_TIMEOUT_S)
+    return connection
+
+
+@contextmanager
+def dial(config: Config, address: str) -> Iterator[Channel]:
+    """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
+    with _convert_errors(), connect(address) as tcp_connection:
+        context = build_peer_context(config, is_listener=False)
+        connection = TlsStream(tcp_connection, context, parse_host(address), IO_TIMEOUT_S)
+        _verify_other_end(config, connection, "")
+        yield Channel(connection)
+
+
+@contextmanager
+def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Iterator[Channel]:
+    """Serve TLS on an accepted connection. Every failure, including those in the `with` block, raises ChannelFailed."""
+    with _convert_errors():
+        connection = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+        _verify_other_end(config, connection, "" if config.raft_skip_client_san else source_ip)
+        yield Channel(connection)
+
+
+@contextmanager
+def _convert_errors() -> Iterator[None]:
+    try:
+        yield
+    except ssl.SSLCertVerificationError as error:
+        raise ChannelFailed(f"its certificate is invalid: {error.verify_message.rstrip('.')}") from None
+    except ssl.SSLError as error:
+        raise _convert_tls_error(error) from None
+    except TimeoutError:
+        raise ChannelFailed("the connection timed out") from None
+    except ConnectionError:
+        raise OtherProtocol("it closed the connection") from None
+    except (OSError, ValueError) as error:
+        raise ChannelFailed(f"the connection failed: {error}") from None
+    except ConfigInvalid as error:
+        raise ChannelFailed(error.message) from None
+
+
+def _convert_tls_error(error: ssl.SSLError) -> ChannelFailed:
+    reason = (getattr(error, "reason", None) or "the connection was closed").lower().replace("_", " ")
+    _, is_alert, alert = reason.partition(" alert ")
+    if reason == "peer did not return a certificate":
+        return ChannelFailed("it has presented no certificate")
+    if is_alert and ("certificate" in alert or alert in ("unknown ca", "decrypt error")):
+        return ChannelFailed(f"it rejects this node's certificate (TLS alert: {alert}); its log has the details")
+    return OtherProtocol(f"the TLS handshake failed: {reason}")
+
+
+def _verify_other_end(config: Config, connection: TlsStream, source_ip: str) -> None:
+    """Apply the checks that OpenSSL's handshake does not. An empty `source_ip` is not checked."""
+    protocol = connection.session.selected_alpn_protocol()
+    if protocol == PROBE_ALPN_PROTOCOL:
+        raise ProbeReceived("it uses HTTP")
+    if protocol != ALPN_PROTOCOL:
+        raise OtherProtocol("it uses TLS but is not a danube-raft node; it may be a member of etcd")
+    if not config.raft_cert_file:
+        return
+    certificate: Any = connection.session.getpeercert()
+    assert certificate, "the handshake requires a verified certificate"
+    if reason := _describe_rejection(config, certificate, _chain_serials(connection.session), source_ip):
+        with suppress(OSError):
+            connection.sendall(key_delivery.pack(CertificateRejected(reason)))
+        raise ChannelFailed(f"this node rejects its certificate, {reason}")
+
+
+def _describe_rejection(config: Config, certificate: dict[str, Any], chain_serials: set[int], source_ip: str) -> str:
+    """Return a relative clause about a certificate that must be rejected; empty if it is acceptable."""
+    if revoked_serials := chain_serials & read_revoked_serials(config):
+        return f"which is revoked in raft_crl_file (serial number {min(revoked_serials):X})"
+    # Go, and therefore etcd, uses the last common name.
+    *_, common_name = "", *(value for rdn in certificate["subject"] for name, value in rdn if name == "commonName")
+    if config.raft_allowed_cns and common_name not in split_names(config.raft_allowed_cns):
+        return f"whose common name {common_name!r} is not in raft_allowed_cns"
+    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
+    ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
+    valid_hosts = _make_printable(", ".join(names + ips)) or "no host"
+    if config.raft_allowed_hostnames and not any(
+        _is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
+    ):
+        return f"which is valid for {valid_hosts}, but for none of raft_allowed_hostnames"
+    if source_ip and (names or ips) and not _is_valid_for_source(names, ips, source_ip):
+        return f"which is valid for {valid_hosts}, but not for the source address {source_ip}"
+    return ""
+
+
+def _chain_serials(session: Any) -> set[int]:
+    """Return the serial numbers of the verified chain, so that revoking an intermediate CA takes effect."""
+    # The public method exists only since Python 3.13, and returns undecoded certificates.
+    chain = session._sslobj.get_verified_chain()  # noqa: SLF001
+    return {int(certificate.get_info()["serialNumber"], 16) for certificate in chain}
+
+
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
+    except ValueError:
+        return None
+    return getattr(ip, "ipv4_mapped", None) or ip
+
+
+def _is_valid_for_host(names: list[str], ips: list[str], host: str) -> bool:
+    """Match a host as RFC 6125 specifies: a wildcard stands for one label."""
+    if ip := _parse_ip(host):
+        return ip in map(_parse_ip, ips)
+    host = host.lower().removesuffix(".")
+    return any(name.lower() in (host, "*." + host.partition(".")[2]) for name in names)
+
+
+def _is_valid_for_source(names: list[str], ips: list[str], source_ip: str) -> bool:
+    """Match a source address as etcd does: by IP address, by a forward lookup of the names, or by a reverse lookup."""
+    if _is_valid_for_host(names, ips, source_ip):
+        return True
+    for name in names:
+        with suppress(OSError, UnicodeError):
+            address_infos = () if name.startswith("*.") else socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+            if any(_parse_ip(str(sockaddr[0])) == _parse_ip(source_ip) for *_, sockaddr in address_infos):
+                return True
+    if names:
+        with suppress(OSError, UnicodeError):
+            host, aliases, _ = socket.gethostbyaddr(str(_parse_ip(source_ip)))
+            return any(
+                source_name.endswith(name[1:]) if name.startswith("*.") else source_name == name
+                for source_name in (host, *aliases)
+                for name in names
+            )
+    return False
+
+
+def _make_printable(text: str) -> str:
+    """Make text from another node safe for a log line."""
+    return "".join(char if char.isprintable() else "?" for char in text[:REASON_MAX_CHARS])

@@ -1,0 +1,66 @@
+"""The step of a node's start that obtains the cluster key and starts to deliver it.
+
+Which nodes must agree on a new key depends on the data directory:
+
+- A new node agrees with its seeds, unless it may only join an existing cluster.
+- A member agrees with the members in its log, because its seeds may be outdated. A member lacks the key if its cluster
+  ran without certificates, after a recovery, and if an operator has deleted the key in order to rotate it.
+
+The node delivers the key to those addresses until consensus runs, which then names the recipients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from danube_raft.config import Config
+from danube_raft.node.key_delivery.receiver import await_cluster_keys
+from danube_raft.node.key_delivery.sender import KeySender
+from danube_raft.node.key_delivery.throttled_log import log
+from danube_raft.node.rejoin import read_newest_configuration
+from danube_raft.storage.cluster_key_file import has_delivered_keys
+from danube_raft.storage.data_dir import DataDir, SavedIdentity
+
+
+def start_key_delivery(
+    config: Config,
+    data_dir: DataDir,
+    stop_descriptors: tuple[int, ...],
+    list_recipients: Callable[[], tuple[str, ...] | None],
+    on_wait: Callable[[str], None],
+) -> KeySender | None:
+    """Wait for the cluster key, and return its sender; None if one of `stop_descriptors` became readable first.
+
+    `list_recipients` returns None until consensus has named the recipients. Raises Fatal.
+    """
+    _warn_about_weak_authentication(config)
+    identity = data_dir.read_identity()
+    assert identity is not None, "a locked data directory has an identity"
+    addresses = config.seed_nodes
+    if identity.cluster_id:
+        addresses = () if has_delivered_keys(data_dir.path) else _list_member_addresses(config, data_dir, identity)
+    may_generate = bool(identity.cluster_id) or config.may_bootstrap
+    keys = await_cluster_keys(
+        config, data_dir.path, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait
+    )
+    if not keys:
+        return None
+    return KeySender(config, keys, lambda: addresses if (recipients := list_recipients()) is None else recipients)
+
+
+def _list_member_addresses(config: Config, data_dir: DataDir, identity: SavedIdentity) -> tuple[str, ...]:
+    members = read_newest_configuration(data_dir).members
+    if not members:
+        return config.seed_nodes
+    own_ids = (identity.node_id, *identity.replaces)
+    return (config.raft_address, *(member.raft_addr for member in members if member.node_id not in own_ids))
+
+
+def _warn_about_weak_authentication(config: Config) -> None:
+    if not config.raft_cert_file:
+        log.warning(
+            "raft_auto_tls encrypts peer traffic but does not authenticate peers: any host that answers at a member's "
+            "address receives the cluster key, and any host can give a waiting node a key. Use raft_cert_file"
+        )
+    elif not config.raft_ca_file:
+        log.warning("raft_ca_file is not set, so the certificates of all CAs that this system trusts identify peers")

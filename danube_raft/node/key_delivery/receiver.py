@@ -1,0 +1,219 @@
+"""The TLS listener of a node that has no cluster key, and the file in which the node keeps the key.
+
+The calling thread accepts connections and saves the key. Each connection has its own thread, and another thread makes
+the attempts to generate the key, so that no stalled connection or name lookup blocks a delivery or a shutdown. One
+lock guards the `KeyAgreement`. The port is closed on return, so that ZeroMQ can bind it.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import selectors
+import socket
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import cast
+
+from danube_raft.config import Config, split_listen_address
+from danube_raft.errors import PortInUse
+from danube_raft.net import bind_tcp_socket
+from danube_raft.node.key_delivery.agreement import KeyAgreement
+from danube_raft.node.key_delivery.channel import (
+    IO_TIMEOUT_S,
+    ChannelFailed,
+    NotListening,
+    OtherProtocol,
+    ProbeReceived,
+    accept,
+    dial,
+)
+from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
+from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
+from danube_raft.wire.credentials import ClusterKey
+from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
+
+ATTEMPT_INTERVAL_S = 0.5
+POLL_INTERVAL_S = 0.05
+"""How often the calling thread checks the results of the other threads."""
+CONNECTIONS_MAX = 64
+_TLS_FIRST_BYTE = b"\x16"
+
+
+def await_cluster_keys(
+    config: Config,
+    directory: Path,
+    addresses: Iterable[str],
+    stop_descriptors: tuple[int, ...],
+    *,
+    may_generate: bool = True,
+    on_wait: Callable[[str], None] = lambda _: None,
+    on_etcd: Callable[[str], None] = lambda _: None,
+) -> tuple[ClusterKey, ...]:
+    """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
+
+    `addresses` are the Raft addresses of all nodes that share the key. `on_wait` receives the reason for waiting, and
+    `on_etcd` any address at which etcd is running; both may raise. The result is empty if one of `stop_descriptors`
+    became readable first. Raises PortInUse, ConfigInvalid or DiskFailed.
+    """
+    if keys := read_delivered_keys(directory):
+        return keys
+    receiver = _KeyReceiver(config, tuple(addresses) or (config.raft_address,), may_generate)
+    wait_log = ThrottledLog(logging.INFO)
+    with ExitStack() as exit_stack:
+        selector = exit_stack.enter_context(selectors.PollSelector())
+        for descriptor in stop_descriptors:
+            selector.register(descriptor, selectors.EVENT_READ)
+        for address in config.raft_listen_addresses:
+            listener = exit_stack.enter_context(_listen(address))
+            selector.register(listener, selectors.EVENT_READ, listener)
+        exit_stack.callback(receiver.close)
+        receiver.start()
+        while not (keys := receiver.agreement.keys):
+            for selector_key, _ in selector.select(POLL_INTERVAL_S):
+                if selector_key.data is None:
+                    return ()
+                receiver.accept_connection(selector_key.data)
+            while receiver.etcd_addresses:
+                on_etcd(receiver.etcd_addresses.pop())
+            if wait_reason := receiver.wait_reason:
+                on_wait(wait_reason)
+                wait_log.write(wait_reason)
+    save_delivered_keys(directory, keys)
+    log.info("%s", receiver.key_origin)
+    return keys
+
+
+def _listen(address: str) -> socket.socket:
+    try:
+        listener = bind_tcp_socket(*split_listen_address("raft_listen", resolve_listen_address(address)))
+        listener.listen()
+    except OSError as error:
+        raise PortInUse(f"cannot listen on {address} (raft_listen): {error.strerror or error}") from None
+    listener.setblocking(False)
+    return listener
+
+
+class _KeyReceiver:
+    """The threads that drive a `KeyAgreement`."""
+
+    def __init__(self, config: Config, addresses: tuple[str, ...], may_generate: bool) -> None:
+        self.agreement = KeyAgreement(config.raft_address, addresses, may_generate, secrets.token_bytes)
+        self.wait_reason = ""
+        self.key_origin = "generated the cluster key"
+        self.etcd_addresses: set[str] = set()
+        self._config = config
+        self._lock = threading.Lock()
+        self._is_closed = threading.Event()
+        self._failure_log = ThrottledLog(logging.WARNING)
+        self._source_by_connection: dict[socket.socket, str] = {}
+        """The open connections, oldest first."""
+
+    def start(self) -> None:
+        threading.Thread(target=self._run_attempts, name="key-generator", daemon=True).start()
+
+    def close(self) -> None:
+        """Wake the threads, which then exit. A reply that is about to be sent can still leave."""
+        self._is_closed.set()
+        with self._lock:
+            for connection in self._source_by_connection:
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RD)
+
+    # ---------------------------------------------------------------- connections from other nodes
+
+    def accept_connection(self, listener: socket.socket) -> None:
+        try:
+            connection, (source_ip, *_) = listener.accept()
+        except OSError:
+            self._is_closed.wait(POLL_INTERVAL_S)
+            return
+        source_ip = source_ip.removeprefix("::ffff:")
+        with self._lock:
+            if len(self._source_by_connection) >= CONNECTIONS_MAX:
+                self._evict_connection()
+            self._source_by_connection[connection] = source_ip
+        try:
+            threading.Thread(target=self._serve_connection, args=(connection, source_ip), daemon=True).start()
+        except RuntimeError:
+            self._close_connection(connection)
+
+    def _evict_connection(self) -> None:
+        """Drop the oldest connection of the host that has the most, so that one host cannot lock out the others."""
+        ((busiest_ip, _),) = Counter(self._source_by_connection.values()).most_common(1)
+        connection = next(connection for connection, ip in self._source_by_connection.items() if ip == busiest_ip)
+        del self._source_by_connection[connection]
+        with suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+    def _close_connection(self, connection: socket.socket) -> None:
+        with self._lock:
+            self._source_by_connection.pop(connection, None)
+            connection.close()
+
+    def _serve_connection(self, connection: socket.socket, source_ip: str) -> None:
+        try:
+            connection.settimeout(IO_TIMEOUT_S)
+            # The links of the other nodes connect too. ZeroMQ would treat a TLS alert as a permanent error.
+            if connection.recv(1, socket.MSG_PEEK) == _TLS_FIRST_BYTE:
+                self._serve_request(connection, source_ip)
+        except (OSError, ProbeReceived):
+            pass
+        except ChannelFailed as error:
+            if not self._is_closed.is_set():
+                self._failure_log.write(f"a TLS connection from {source_ip} to the Raft port failed: {error}")
+        finally:
+            self._close_connection(connection)
+
+    def _serve_request(self, connection: socket.socket, source_ip: str) -> None:
+        # A dialer that only fetches the greeting closes the connection without a request.
+        with accept(self._config, connection, source_ip) as channel, suppress(ConnectionError):
+            channel.send(self.agreement.greeting)
+            request = cast("ConfirmNoKey | DeliverKey", channel.receive(ConfirmNoKey, DeliverKey))
+            with self._lock:
+                reply = self.agreement.handle_request(request)
+                if reply.accepted and isinstance(request, DeliverKey):
+                    self.key_origin = f"received the cluster key from {source_ip}"
+            channel.send(reply)
+
+    # ---------------------------------------------------------------- connections to other nodes
+
+    def _run_attempts(self) -> None:
+        while not self._is_closed.is_set():
+            reason = self._attempt_generation()
+            self.wait_reason = reason and f"waiting for the cluster key: {reason}"
+            self._is_closed.wait(ATTEMPT_INTERVAL_S)
+
+    def _attempt_generation(self) -> str:
+        attempt = self.agreement.attempt_generation()
+        try:
+            with self._lock:
+                address, request = next(attempt)
+            while not self._is_closed.is_set():
+                response = self._exchange(address, request)
+                with self._lock:
+                    address, request = attempt.send(response)
+        except StopIteration as result:
+            return str(result.value)
+        return ""
+
+    def _exchange(self, address: str, request: ConfirmNoKey | None) -> DeliveryMessage | str:
+        try:
+            with dial(self._config, address) as channel:
+                greeting = channel.receive(KeyWanted)
+                if request is None:
+                    return greeting
+                channel.send(request)
+                return channel.receive(TicketReply)
+        except NotListening as error:
+            return str(error)
+        except ChannelFailed as error:
+            kind = identify_listener(self._config, address) if isinstance(error, OtherProtocol) else None
+            if kind is ListenerKind.ETCD:
+                self.etcd_addresses.add(address)
+            return str(error) if kind is None else kind.value

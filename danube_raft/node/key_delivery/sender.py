@@ -1,0 +1,90 @@
+"""Delivers the cluster key to the nodes that may be waiting for it.
+
+A node without a key cannot request it, because the Raft port of a running node accepts only connections that are
+encrypted with that key. The sender therefore dials each recipient until the address leaves the list. Each delivery has
+its own thread, so that a stalled recipient delays neither the others nor the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from danube_raft.config import Config
+from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
+from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
+from danube_raft.wire.credentials import ClusterKey, encode_key_file
+from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
+
+DELIVERY_INTERVAL_S = 0.5
+
+
+class KeySender:
+    """Delivers `keys` in the background until it is closed. `list_recipients` is called from another thread."""
+
+    def __init__(
+        self, config: Config, keys: tuple[ClusterKey, ...], list_recipients: Callable[[], Iterable[str]]
+    ) -> None:
+        self.keys = keys
+        self._config = config
+        self._key_file = encode_key_file(keys)
+        self._list_recipients = list_recipients
+        self._failure_log = ThrottledLog(logging.WARNING)
+        self._last_cause_by_address: dict[str, str] = {}
+        self._failure_by_address: dict[str, str] = {}
+        self._is_closed = threading.Event()
+        threading.Thread(target=self._run, name="key-sender", daemon=True).start()
+
+    def describe_failures(self) -> str:
+        """Describe why the last deliveries failed. A recipient that is down or has a key is no failure."""
+        return "; ".join(filter(None, self._failure_by_address.copy().values()))
+
+    def close(self) -> None:
+        """Start no further deliveries."""
+        self._is_closed.set()
+
+    def _run(self) -> None:
+        deliveries: dict[str, threading.Thread] = {}
+        while not self._is_closed.is_set():
+            recipients = set(self._list_recipients()) - {self._config.raft_address}
+            deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
+            for address in self._failure_by_address.copy().keys() - recipients:
+                del self._failure_by_address[address]
+                self._last_cause_by_address.pop(address, None)
+            for address in recipients - deliveries.keys():
+                deliveries[address] = threading.Thread(target=self._serve_recipient, args=(address,), daemon=True)
+                # If no thread can be started, the next iteration retries.
+                with suppress(RuntimeError):
+                    deliveries[address].start()
+            self._is_closed.wait(DELIVERY_INTERVAL_S)
+
+    def _serve_recipient(self, address: str) -> None:
+        cause = self._deliver(address)
+        # A single attempt can fail harmlessly, because a starting node closes and reopens its port.
+        is_persistent = cause and cause == self._last_cause_by_address.get(address)
+        self._last_cause_by_address[address] = cause
+        failure = f"cannot deliver the cluster key to {address}: {cause}" if is_persistent else ""
+        self._failure_by_address[address] = failure
+        if failure:
+            self._failure_log.write(failure)
+
+    def _deliver(self, address: str) -> str:
+        """Make one attempt. Returns the cause of a failure that needs an operator."""
+        try:
+            with dial(self._config, address) as channel:
+                channel.send(DeliverKey(channel.receive(KeyWanted).ticket, self._key_file))
+                if channel.receive(TicketReply).accepted:
+                    log.info("delivered the cluster key to %s", address)
+        except NotListening:
+            pass
+        except OtherProtocol as error:
+            kind = identify_listener(self._config, address)
+            if kind is None:
+                return str(error)
+            return "" if kind is ListenerKind.NODE_WITH_KEY else kind.value
+        except ChannelFailed as error:
+            return str(error)
+        return ""

@@ -1,0 +1,55 @@
+"""TLS over a blocking socket, with one deadline for the whole conversation.
+
+`SSLSocket` is not used, because it takes over the socket, which another thread must be able to shut down. Some
+supported Python releases also skip its handshake, or leak it, if the connection was reset first (CVE-2023-40217).
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+RECEIVE_BYTES = 16_384
+
+Result = TypeVar("Result")
+
+
+class TlsStream:
+    """A connection whose handshake is complete. Without `host`, this end is the server. Every call raises OSError."""
+
+    def __init__(self, connection: socket.socket, context: ssl.SSLContext, host: str | None, timeout_s: float) -> None:
+        self._connection = connection
+        self._deadline = time.monotonic() + timeout_s
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.session = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
+        self._complete(self.session.do_handshake)
+
+    def sendall(self, data: bytes) -> None:
+        self._complete(lambda: self.session.write(data))
+
+    def recv(self, max_bytes: int) -> bytes:
+        """Receive at least one byte. Raises ConnectionError if the other end has closed the connection."""
+        if not (data := self._complete(lambda: self.session.read(max_bytes))):
+            raise ConnectionAbortedError
+        return data
+
+    def _complete(self, operation: Callable[[], Result]) -> Result:
+        while True:
+            try:
+                return operation()
+            except ssl.SSLWantReadError:
+                pass
+            finally:
+                # After a failure, this sends the alert. After a failed send, the other end's alert may be readable.
+                with suppress(ConnectionError):
+                    self._connection.sendall(self._outgoing.read())
+            if (remaining_s := self._deadline - time.monotonic()) <= 0:
+                raise TimeoutError
+            self._connection.settimeout(remaining_s)
+            if not (data := self._connection.recv(RECEIVE_BYTES)):
+                raise ConnectionAbortedError
+            self._incoming.write(data)

@@ -1,0 +1,56 @@
+"""Reads the parts of X.509 files (RFC 5280) that the `ssl` module does not expose. It verifies no signature."""
+
+from __future__ import annotations
+
+import base64
+import re
+from typing import NamedTuple
+
+_INTEGER_TAG, _SEQUENCE_TAG, _TIME_TAGS = 0x02, 0x30, (0x17, 0x18)
+_PEM_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
+
+
+class DerElement(NamedTuple):
+    """One value in DER encoding."""
+
+    tag: int
+    content: bytes
+
+
+def split_der(der: bytes) -> list[DerElement]:
+    """Split bytes into consecutive DER values. Raises ValueError."""
+    elements, offset = [], 0
+    while offset < len(der):
+        tag, content_bytes = der[offset : offset + 2]
+        offset += 2
+        if content_bytes & 0x80:
+            length_offset, offset = offset, offset + (content_bytes & 0x7F)
+            content_bytes = int.from_bytes(der[length_offset:offset])
+        if offset + content_bytes > len(der):
+            raise ValueError("a DER value is truncated")
+        elements.append(DerElement(tag, der[offset : offset + content_bytes]))
+        offset += content_bytes
+    return elements
+
+
+def parse_revoked_serials(data: bytes) -> frozenset[int]:
+    """Return the serial numbers in one DER revocation list, or in any number of PEM lists. Raises ValueError."""
+    try:
+        pem_bodies = _PEM_CRL_PATTERN.findall(data)
+        if len(pem_bodies) != data.count(b"-----BEGIN X509 CRL-----"):
+            raise ValueError("a PEM block is truncated")  # noqa: TRY301 -- gets the common message below
+        lists = [base64.b64decode(body) for body in pem_bodies] or [data]
+        return frozenset(serial for der in lists for serial in _parse_revocation_list(der))
+    except (ValueError, IndexError):
+        raise ValueError("expected a complete certificate revocation list in DER or PEM format") from None
+
+
+def _parse_revocation_list(der: bytes) -> list[int]:
+    (certificate_list,) = split_der(der)
+    signed_part, _algorithm, _signature = split_der(certificate_list.content)
+    fields = [field for field in split_der(signed_part.content) if field.tag != _INTEGER_TAG]
+    _algorithm, _issuer, this_update, *optional_fields = fields
+    if this_update.tag not in _TIME_TAGS:
+        raise ValueError("not a revocation list")
+    entries = [entry for field in optional_fields if field.tag == _SEQUENCE_TAG for entry in split_der(field.content)]
+    return [int.from_bytes(split_der(entry.content)[0].content, signed=True) for entry in entries]
