@@ -8,7 +8,10 @@ variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
 native_ports.py  validates the addresses of the Raft port and the client port
 peer_urls.py     parses etcd's peer URLs
+etcd_port.py     validates the settings of the etcd port
+etcd_urls.py     parses the URLs of the etcd port
 certificates.py  the TLS context of the etcd port
+tls_policy.py    the permitted TLS versions and cipher suites
 addresses.py     parses `host:port`
 """
 

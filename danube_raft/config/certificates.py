@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 
 from danube_raft.config.settings import Config
+from danube_raft.config.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
 
 
@@ -12,7 +13,7 @@ def server_context(config: Config) -> ssl.SSLContext:
     """Load the certificate, its key and the client CA. Raises ConfigInvalid."""
     certificate, key, ca_file = config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    restrict_context(context, config)
     context.set_alpn_protocols(["h2", "http/1.1"])
     try:
         # Without a password, OpenSSL would prompt for one.

@@ -5,12 +5,12 @@ An error message starts with the name of the setting, so that `sources.py` can a
 
 from __future__ import annotations
 
-import importlib.util
 import stat
 from itertools import combinations
 from pathlib import Path
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address, split_listen_address
+from danube_raft.config.etcd_port import check_etcd_port
 from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.peer_urls import check_member_settings
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
@@ -167,72 +167,29 @@ def _file_mode(setting_name: str, path: str) -> int:
         raise ConfigInvalid(f"{setting_name} = {path!r}: cannot access the file: {error.strerror}") from None
 
 
-def _are_modules_installed(*modules: str) -> bool:
-    try:
-        return all(importlib.util.find_spec(module) for module in modules)
-    except ModuleNotFoundError:
-        return False
-
-
-def _check_etcd_settings(config: Config) -> None:
-    """Validate the etcd settings. The etcd port must not bypass the authentication that a cluster key enables."""
-    _require(
-        _are_modules_installed("google.protobuf", "hpack", "h11"),
-        "etcd_listen requires the etcd extra: pip install 'danube-raft[etcd]'",
-    )
-    has_certificate = bool(config.etcd_cert_file)
-    _require(
-        has_certificate or not (config.etcd_key_file or config.etcd_client_ca_file),
-        "etcd_cert_file must be set if etcd_key_file or etcd_client_ca_file is set",
-    )
-    _require(
-        config.etcd_client_ca_file or not config.etcd_certificates_admin,
-        "etcd_certificates_admin = True needs etcd_client_ca_file: the CA whose certificates get all permissions",
-    )
+def _check_etcd_certificates(config: Config) -> None:
     for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
         path = getattr(config, name)
         _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
-    if has_certificate:
+    if config.has_etcd_certificate:
         from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 
         server_context(config)
-    host = split_address("etcd_listen", config.etcd_listen)[0]
-    _require(
-        not config.has_cluster_key or has_certificate or config.etcd_plaintext_passwords or is_loopback(host),
-        f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must "
-        "authenticate: set etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, "
-        "or etcd_plaintext_passwords on a trusted network",
-    )
 
 
 def _check_addresses(config: Config) -> None:
     listeners = check_native_ports(config)
-    for name in ("etcd",) if config.etcd_listen else ():
-        listen_address, advertised_address = getattr(config, f"{name}_listen"), getattr(config, f"{name}_advertise")
-        host = split_address(f"{name}_listen", listen_address)[0]
-        if advertised_address:
-            _require(
-                split_address(f"{name}_advertise", advertised_address)[0] not in WILDCARD_HOSTS,
-                f"{name}_advertise = {advertised_address!r} is a wildcard: specify the address at which this node "
-                "is reachable",
-            )
-        else:
-            _require(
-                host not in WILDCARD_HOSTS,
-                f"{name}_listen = {listen_address!r} is a wildcard: set {name}_advertise to the address at which "
-                "this node is reachable",
-            )
     if config.health_listen:
         split_address("health_listen", config.health_listen)
         listeners.insert(0, ("health_listen", config.health_listen))
-    if config.etcd_listen:
-        listeners.append(("etcd_listen", config.etcd_listen))
-        _check_etcd_settings(config)
     for name, address in listeners:
         _require(
             config.insecure or config.has_cluster_key or is_loopback(split_listen_address(name, address)[0]),
             f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
             "insecure: true to give everyone on the network full access",
         )
+    listeners += check_etcd_port(config)
+    if config.etcd_listen:
+        _check_etcd_certificates(config)
     for (name_a, address), (name_b, other_address) in combinations(listeners, 2):
         _require(address != other_address or address.endswith(":0"), f"{name_a} and {name_b} are both {address}")

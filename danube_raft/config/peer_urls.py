@@ -36,7 +36,7 @@ def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMem
 def configured_etcd_member(config: Config, node_id: int) -> EtcdMember:
     """Return the name and URLs with which the node's settings describe it. The member ID is the node ID."""
     peer_urls = tuple(url.strip() for url in config.etcd_peer_urls.split(",") if url.strip())
-    return EtcdMember(node_id, node_id, config.member_name, peer_urls, (config.etcd_url,) if config.etcd_url else ())
+    return EtcdMember(node_id, node_id, config.member_name, peer_urls, config.etcd_urls)
 
 
 def check_member_settings(config: Config) -> None:

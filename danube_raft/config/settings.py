@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import LOCAL, is_loopback, local_socket_path, split_address, split_listen_address
+from danube_raft.config.etcd_urls import EtcdUrl, parse_urls
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
@@ -152,12 +153,37 @@ class Config:
     insecure: bool = setting(SECURITY, False,
         doc="Allow listening on non-loopback addresses without a cluster key. Anyone who can reach the node then has "
             "full access.")
+    tls_min_version: str = setting(SECURITY, "TLS1.2",
+        doc="Lowest version of TLS that the node accepts. Either `TLS1.2` or `TLS1.3`.")
+    tls_max_version: str = setting(SECURITY, "",
+        doc="Highest version of TLS that the node accepts. Either `TLS1.2`, `TLS1.3`, or empty for no limit.")
+    tls_cipher_suites: str = setting(SECURITY, "",
+        doc="Comma-separated cipher suites for TLS 1.2, such as `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256`. If empty, "
+            "Python's defaults apply.")
     etcd_listen: str = setting(ETCD, "",
-        doc="Address on which the node serves the etcd v3 API, over gRPC and JSON. If empty, the API is disabled. "
-            "Requires the `etcd` extra of the package.")
+        doc="Address or comma-separated URLs on which the node serves the etcd v3 API, over gRPC and JSON. The "
+            "schemes are `http`, `https`, `unix` and `unixs`. If empty, the API is disabled. Requires the `etcd` "
+            "extra of the package.")
     etcd_advertise: str = setting(ETCD, "",
-        doc="Address that etcd clients use to reach this node. If empty, `etcd_listen` is used, which must then not "
-            "be a wildcard address.")
+        doc="Address or comma-separated URLs that etcd clients use to reach this node. If empty, `etcd_listen` is "
+            "used, which must then not be a wildcard address.")
+    etcd_http_listen: str = setting(ETCD, "",
+        doc="Comma-separated URLs that serve everything except gRPC. If set, `etcd_listen` serves only gRPC.")
+    etcd_metrics_listen: str = setting(ETCD, "",
+        doc="Comma-separated URLs that serve only etcd's `/livez`, `/readyz`, `/health` and `/metrics`. Clients need "
+            "no credentials, except for a certificate on a URL with TLS if `etcd_client_ca_file` is set.")
+    etcd_socket_mode: str = setting(ETCD, "",
+        doc="Permissions of the etcd port's Unix sockets, in octal. If empty, the umask with which the node was "
+            "started applies.")
+    etcd_json_gateway: bool = setting(ETCD, True,
+        doc="Serve the etcd API as JSON under `/v3/`, in addition to gRPC.")
+    etcd_host_whitelist: str = setting(ETCD, "",
+        doc="Comma-separated host names that the `Host` header of an HTTP request without TLS may have. If empty or "
+            "`*`, all names are allowed.")
+    etcd_access_rules: bool = setting(ETCD, False,
+        doc="Give etcd clients the access that etcd would give them, even with a cluster key. Every client that can "
+            "connect then has full access until authentication is enabled, passwords need no TLS, and `/metrics` "
+            "needs no credentials.")
     member_name: str = setting(ETCD, "",
         doc="Name under which etcd's member list shows this node. If empty, its Raft address is shown.")
     etcd_peer_urls: str = setting(ETCD, "",
@@ -168,7 +194,8 @@ class Config:
         doc="Number of learners at which etcd's MemberAdd rejects another learner, or 0 for no limit. The leader's "
             "value applies. Corresponds to etcd's `--max-learners`.")
     etcd_cert_file: str = setting(ETCD, "",
-        doc="TLS server certificate for the etcd port. If empty, the port does not use TLS.")
+        doc="TLS server certificate for the etcd port. A plain address in `etcd_listen` uses TLS only if "
+            "this is set.")
     etcd_key_file: str = setting(ETCD, "",
         doc="Private key of the certificate in `etcd_cert_file`. If empty, the private key is read from the "
             "certificate file.")
@@ -176,6 +203,9 @@ class Config:
         doc="CA certificates that verify the certificates of etcd clients. The common name of a certificate is the "
             "user name. If set, every client must present a certificate, except that a password is enough with a "
             "cluster key and `auth enable`. If empty, no client certificate is requested.")
+    etcd_certificate_users: bool = setting(ETCD, True,
+        doc="Use the common name of a client certificate as the user name. If false, a certificate only permits the "
+            "connection. Corresponds to etcd's `--client-cert-auth`.")
     etcd_certificates_admin: bool = setting(ETCD, False,
         doc="Grant all permissions to every certificate signed by `etcd_client_ca_file` while authentication is "
             "disabled.")
@@ -411,10 +441,23 @@ class Config:
         return self.client_address or self.client_listen_endpoint
 
     @property
+    def has_etcd_certificate(self) -> bool:
+        return bool(self.etcd_cert_file)
+
+    def parse_etcd_urls(self, setting_name: str) -> tuple[EtcdUrl, ...]:
+        """Parse a setting that lists addresses of the etcd port. Raises ConfigInvalid."""
+        return parse_urls(setting_name, getattr(self, setting_name), self.has_etcd_certificate)
+
+    @property
+    def etcd_urls(self) -> tuple[str, ...]:
+        """The URLs advertised to etcd clients, sorted as in etcd."""
+        urls = self.parse_etcd_urls("etcd_advertise") or self.parse_etcd_urls("etcd_listen")
+        return tuple(sorted({url.advertised_form for url in urls}))
+
+    @property
     def etcd_url(self) -> str:
-        """The URL advertised to etcd clients, or an empty string if there is no etcd address."""
-        address = self.etcd_advertise or self.etcd_listen
-        return address and f"{'https' if self.etcd_cert_file else 'http'}://{address}"
+        """The first of `etcd_urls`, or an empty string if there is no etcd address."""
+        return next(iter(self.etcd_urls), "")
 
     @property
     def has_history_retention(self) -> bool:

@@ -26,6 +26,9 @@ class Caller(NamedTuple):
     user: str | None = None
     """The user named in the client certificate, or None if there is no certificate."""
     host: str = ""
+    uses_tls: bool = False
+    is_local: bool = False
+    """Whether the connection arrived at a listener that only this host can reach."""
 
 
 UNKNOWN_CALLER = Caller()

@@ -12,6 +12,8 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
 
 from danube_raft.grpc import limits
 
@@ -19,6 +21,8 @@ LISTEN_BACKLOG = 1_024
 """Connections that the kernel queues until they are accepted."""
 ACCEPT_RETRY_DELAY_S = 1.0
 """Pause after `accept` has failed, for example without free file descriptors."""
+TLS_HANDSHAKE_RECORD = b"\x16"
+"""The first byte of a TLS connection. No HTTP request starts with it."""
 MAX_LOGGED_FAILURES = 5
 FAILURE_LOG_WINDOW_S = 10.0
 """At most MAX_LOGGED_FAILURES failed handshakes are logged in this time. One more line counts the rest."""
@@ -30,7 +34,8 @@ class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
     `get_tls_context` returns the context for a new connection, or None for no TLS. `has_capacity` returns
-    whether one more connection may be opened.
+    whether one more connection may be opened. With `allows_plaintext`, the first byte of each connection determines
+    whether it uses TLS.
     """
 
     def __init__(
@@ -39,6 +44,7 @@ class Listener:
         protocol_factory: Callable[[], asyncio.Protocol],
         get_tls_context: Callable[[], ssl.SSLContext | None],
         has_capacity: Callable[[], bool],
+        allows_plaintext: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._socket, self._protocol_factory, self._get_tls_context, self._has_capacity = (
@@ -47,6 +53,7 @@ class Listener:
             get_tls_context,
             has_capacity,
         )
+        self._allows_plaintext = allows_plaintext
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self.pending_protocols: set[asyncio.Protocol] = set()
         """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
@@ -86,11 +93,11 @@ class Listener:
             else:
                 connection.close()
 
-    async def _open_connection(
-        self, connection: socket.socket, peer: tuple[str, int], protocol: asyncio.Protocol
-    ) -> None:
-        context = self._get_tls_context()
+    async def _open_connection(self, connection: socket.socket, peer: Any, protocol: asyncio.Protocol) -> None:
         try:
+            context = self._get_tls_context()
+            if context is not None and self._allows_plaintext:
+                context = self._get_tls_context() if await self._has_sent_tls_record(connection) else None
             await self._loop.connect_accepted_socket(
                 lambda: protocol,
                 connection,
@@ -108,18 +115,44 @@ class Listener:
             self.pending_protocols.discard(protocol)
             self._handshake_tasks.discard(asyncio.current_task())
 
-    def _log_failed_handshake(self, peer: tuple[str, int], cause: str) -> None:
+    async def _has_sent_tls_record(self, connection: socket.socket) -> bool:
+        """Wait for the first byte, and leave it unread. Closes the connection if it raises OSError."""
+        is_readable = asyncio.Event()
+        self._loop.add_reader(connection, is_readable.set)
+        with ExitStack() as exit_stack:
+            exit_stack.enter_context(connection)
+            try:
+                await asyncio.wait_for(is_readable.wait(), limits.PREFACE_TIMEOUT_S)
+            finally:
+                self._loop.remove_reader(connection)
+            first_byte = connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            exit_stack.pop_all()
+        return first_byte == TLS_HANDSHAKE_RECORD
+
+    def _log_failed_handshake(self, peer: Any, cause: str) -> None:
         if not self._failed_handshake_count:
             self._loop.call_later(FAILURE_LOG_WINDOW_S, self._log_suppressed_failures)
         self._failed_handshake_count += 1
         if self._failed_handshake_count <= MAX_LOGGED_FAILURES:
-            host, port = peer[:2]
-            log.warning("TLS handshake with %s:%d failed: %s", f"[{host}]" if ":" in host else host, port, cause)
+            log.warning("TLS handshake with %s failed: %s", _describe_peer(peer), cause)
 
     def _log_suppressed_failures(self) -> None:
         unlogged_count, self._failed_handshake_count = self._failed_handshake_count - MAX_LOGGED_FAILURES, 0
         if unlogged_count > 0:
             log.warning("%d more TLS handshakes failed in the last %g s", unlogged_count, FAILURE_LOG_WINDOW_S)
+
+
+def peer_host(peer: Any) -> str:
+    """Return the IP address in a peer's socket address, or an empty string for a Unix socket."""
+    host = str(peer[0]) if isinstance(peer, tuple) else ""
+    # A socket that listens on both IP families reports IPv4 peers in IPv6 notation.
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
+def _describe_peer(peer: Any) -> str:
+    if not (host := peer_host(peer)):
+        return "a client of a Unix socket"
+    return f"[{host}]:{peer[1]}" if ":" in host else f"{host}:{peer[1]}"
 
 
 def _describe_tls_error(error: ssl.SSLError) -> str:

@@ -7,6 +7,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ from danube_raft.grpc.exchange import Caller, RequestHandler
 from danube_raft.grpc.frames import PREFACE, ConnectionFault
 from danube_raft.grpc.http1 import Http1
 from danube_raft.grpc.http2 import Http2
-from danube_raft.grpc.listener import Listener
+from danube_raft.grpc.listener import Listener, peer_host
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
@@ -44,8 +45,8 @@ class BufferUsage(NamedTuple):
 class HttpConnection(asyncio.Protocol):
     """A client connection. The output of one event-loop iteration is coalesced into one write."""
 
-    def __init__(self, port: GrpcPort) -> None:
-        self._port = port
+    def __init__(self, port: GrpcPort, serve: RequestHandler, is_local: bool) -> None:
+        self._port, self._serve, self._is_local = port, serve, is_local
         self._loop = asyncio.get_running_loop()
         self._output_chunks: list[bytes] = []
         self._output_bytes = 0
@@ -119,11 +120,14 @@ class HttpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _detect_protocol(self, data: bytes) -> Http1 | Http2:
-        host, *_ = self._transport.get_extra_info("peername") or ("",)
-        caller = Caller(self._port.certificate_user(self._transport.get_extra_info("ssl_object")), host)
+        host, session = (
+            peer_host(self._transport.get_extra_info("peername")),
+            self._transport.get_extra_info("ssl_object"),
+        )
+        caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
         if data.startswith(PREFACE[:4]):
-            return Http2(self.write, self._port.serve, caller, self.write_later)
-        return Http1(self.write, self._port.serve, caller, self.close)
+            return Http2(self.write, self._serve, caller, self.write_later)
+        return Http1(self.write, self._serve, caller, self.close)
 
     def pause_writing(self) -> None:
         self._is_writing_paused = True
@@ -212,7 +216,7 @@ def _configure_socket(connection: socket.socket) -> None:
 
 
 class GrpcPort:
-    """Serves all connections of an address."""
+    """Serves the connections of any number of listeners, which share its limits."""
 
     def __init__(
         self,
@@ -221,33 +225,44 @@ class GrpcPort:
         certificate_user: Callable[[ssl.SSLObject | None], str | None] = lambda _: None,
     ) -> None:
         """`certificate_user` extracts the user name from a client certificate."""
-        self.serve = serve
+        self._serve = serve
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
         self.connections_max = connections_max
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
         self._delayed_flush_connections: set[HttpConnection] = set()
-        self._listener: Listener | None = None
+        self._listeners: list[Listener] = []
         self._limit_check_timer: asyncio.TimerHandle | None = None
 
     async def listen(
-        self, bound_socket: socket.socket, tls: Callable[[], ssl.SSLContext | None] = lambda: None
+        self,
+        bound_socket: socket.socket,
+        tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+        *,
+        allows_plaintext: bool = False,
+        serve: RequestHandler | None = None,
+        is_local: bool = False,
     ) -> None:
-        """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError."""
-        self._listener = Listener(bound_socket, lambda: HttpConnection(self), tls, self._has_capacity)
-        self._enforce_connection_limits()
+        """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError.
+
+        `serve` replaces the port's handler for this socket. `is_local` is passed on in `Caller`.
+        """
+        protocol_factory = partial(HttpConnection, self, serve or self._serve, is_local)
+        self._listeners.append(Listener(bound_socket, protocol_factory, tls, self._has_capacity, allows_plaintext))
+        if self._limit_check_timer is None:
+            self._enforce_connection_limits()
 
     @property
     def connection_count(self) -> int:
         """The connections that count against `connections_max`, including those in their TLS handshake."""
-        return len(self.connections) + (0 if self._listener is None else len(self._listener.pending_protocols))
+        return len(self.connections) + sum(len(listener.pending_protocols) for listener in self._listeners)
 
     def add_connection(self, connection: HttpConnection) -> None:
         """Register a connection that has completed its handshake."""
         self.connections.add(connection)
-        if self._listener is not None:
-            self._listener.pending_protocols.discard(connection)
+        for listener in self._listeners:
+            listener.pending_protocols.discard(connection)
 
     def _has_capacity(self) -> bool:
         has_capacity = self.connection_count < self.connections_max
@@ -310,9 +325,8 @@ class GrpcPort:
 
     async def drain(self, wait_s: float) -> None:
         """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""
-        if self._listener is None:
-            return
-        self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         if self._limit_check_timer is not None:
             self._limit_check_timer.cancel()
         loop = asyncio.get_running_loop()

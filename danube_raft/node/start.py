@@ -28,6 +28,7 @@ from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
+from danube_raft.config.etcd_urls import LISTEN_SETTINGS, make_socket_paths_absolute
 from danube_raft.config.peer_urls import check_can_start_empty
 from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
@@ -199,7 +200,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
 
     `application_pipe` closes when the embedding application stops the node or exits.
     """
-    os.umask(0o077)
+    original_umask = os.umask(0o077)
     log_relay = relay_standard_streams(logs.format_drop_warning)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
@@ -211,7 +212,8 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         for name in PATH_SETTINGS
         if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
     }
-    config = replace(config, **paths)
+    paths |= {name: make_socket_paths_absolute(config.parse_etcd_urls(name)) for name in LISTEN_SETTINGS}
+    config = replace(config, etcd_socket_mode=config.etcd_socket_mode or f"{0o777 & ~original_umask:03o}", **paths)
     config = fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
     check_libzmq()
     check_backup_settings(config)

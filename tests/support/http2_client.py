@@ -11,6 +11,7 @@ from h2.events import (
     TrailersReceived,
 )
 
+from danube_raft.grpc.exchange import Caller
 from danube_raft.grpc.http2 import Http2
 
 REQUEST = ((":method", "POST"), (":scheme", "http"), (":path", "/service/Method"), (":authority", "test"))
@@ -22,7 +23,7 @@ class Client:
     def __init__(self, serve=None):
         self.sent = []
         self.exchanges = []
-        self.server = Http2(self.sent.append, serve or self.exchanges.append)
+        self.server = Http2(self.sent.append, serve or self.exchanges.append, Caller(is_local=True))
         self.h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self.h2.initiate_connection()
         self.events = []

@@ -95,16 +95,28 @@ def _fail_with_no_leader_error(call: Rpc) -> None:
     call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
 
 
+def _is_grpc(exchange: Exchange) -> bool:
+    return exchange.headers.fields.get("content-type", "").startswith("application/grpc")
+
+
+def _respond_not_found(exchange: Exchange) -> None:
+    respond_error(exchange, 404, Status.NOT_FOUND, "Not Found")
+
+
 class EtcdRouter:
     """Serves the requests of all connections."""
 
     def __init__(self, link: NodeLink, has_cluster_key: bool, metrics: FetchMetrics | None = None) -> None:
+        self._config = link.config
         self._fetch_metrics = metrics
+        allowed_hosts = {host.strip() for host in link.config.etcd_host_whitelist.split(",")} - {""}
+        self._allowed_hosts = set() if "*" in allowed_hosts else allowed_hosts
+        """Empty if all hosts are allowed."""
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
-            **AuthService(self._callers.accepts_passwords).handlers,
+            **AuthService().handlers,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,
@@ -136,15 +148,57 @@ class EtcdRouter:
         else:
             self._serve_non_grpc_path(exchange, path)
 
+    def serve_only_grpc(self, exchange: Exchange) -> None:
+        """Serve a request at `etcd_listen` if `etcd_http_listen` serves the other requests."""
+        if exchange.headers.fields[":path"] in METHODS or _is_grpc(exchange):
+            self.serve(exchange)
+        else:
+            exchange.on_end = partial(_respond_not_found, exchange)
+
+    def serve_only_http(self, exchange: Exchange) -> None:
+        """Serve a request at `etcd_http_listen`."""
+        if exchange.headers.fields[":path"].partition("?")[0] in METHODS:
+            GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text="this URL does not serve gRPC")
+        else:
+            self.serve(exchange)
+
+    def serve_only_monitoring(self, exchange: Exchange) -> None:
+        """Serve a request at `etcd_metrics_listen`, which has no access to the store."""
+
+        def on_end() -> None:
+            path = exchange.headers.fields[":path"].partition("?")[0]
+            if path in probes.PATHS:
+                probes.serve(exchange, path, self._health_check_client, self.has_leader)
+            elif path == "/metrics" and self._fetch_metrics is not None:
+                serve_metrics(exchange, None, self._fetch_metrics)
+            else:
+                _respond_not_found(exchange)
+
+        exchange.on_end = on_end
+
+    def _is_host_allowed(self, exchange: Exchange) -> bool:
+        """As in etcd, TLS is exempt, because a web page that rebinds a DNS name lacks the certificate."""
+        if not self._allowed_hosts or exchange.caller.uses_tls:
+            return True
+        fields = exchange.headers.fields
+        authority = fields.get(":authority") or fields.get("host", "")
+        host, _, port = authority.rpartition(":")
+        return (host.strip("[]") if port.isdigit() else authority) in self._allowed_hosts
+
     def _serve_non_grpc_path(self, exchange: Exchange, path: str) -> None:
         fields = exchange.headers.fields
-        if fields.get("content-type", "").startswith("application/grpc"):
+        if _is_grpc(exchange):
             # Respond immediately, because the client of a streaming method waits for a response before it half-closes.
             GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.explain_method(path))
             return
         if path.startswith("/v3beta/"):
             path = path.replace("/v3beta/", "/v3/", 1)
-        if path in GRPC_METHOD_BY_PATH and fields[":method"] == "POST":
+        if not self._is_host_allowed(exchange):
+            reason = "the Host header is not in etcd_host_whitelist; add the name, or use TLS"
+            exchange.on_end = partial(respond_error, exchange, 421, Status.PERMISSION_DENIED, reason)
+        elif path.startswith("/v3/") and not self._config.etcd_json_gateway:
+            exchange.on_end = partial(_respond_not_found, exchange)
+        elif path in GRPC_METHOD_BY_PATH and fields[":method"] == "POST":
             self._serve_json(exchange, GRPC_METHOD_BY_PATH[path])
         else:
             # An earlier response would reset the stream, and a client that is still sending may report only the reset.
@@ -153,11 +207,11 @@ class EtcdRouter:
     def _serve_json(self, exchange: Exchange, path: str) -> None:
         call = JsonCall(exchange, path)
         if exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) != "true":
-            self._handlers[path](call, self._callers.client_for_request(exchange))
+            self._handlers[path](call, self._callers.client_for_json_request(exchange))
         elif not self.has_leader:
             call.on_end = partial(_fail_with_no_leader_error, call)
         elif self._admit_call_needing_leader(call, METHODS[path]):
-            self._handlers[path](call, self._callers.client_for_request(exchange))
+            self._handlers[path](call, self._callers.client_for_json_request(exchange))
 
     def _serve_plain_http(self, exchange: Exchange, path: str) -> None:
         if path in GRPC_METHOD_BY_PATH:
@@ -167,11 +221,12 @@ class EtcdRouter:
         elif path in probes.PATHS:
             probes.serve(exchange, path, self._health_check_client, self.has_leader)
         elif path == "/metrics" and self._fetch_metrics is not None:
-            serve_metrics(exchange, self._callers.client_for_request(exchange), self._fetch_metrics)
+            client = None if self._config.etcd_access_rules else self._callers.client_for_request(exchange)
+            serve_metrics(exchange, client, self._fetch_metrics)
         elif reason := unsupported.explain_route(path):
             respond_error(exchange, 501, Status.UNIMPLEMENTED, reason)
         else:
-            respond_error(exchange, 404, Status.NOT_FOUND, "Not Found")
+            _respond_not_found(exchange)
 
     def _admit_call_needing_leader(self, call: Rpc, method: Method) -> bool:
         """Admit a call that requires a leader. If there is no leader, fail the call and return False."""

@@ -1,7 +1,8 @@
 """`/metrics` on the etcd port: the same text as at `health_listen`.
 
 Every client that the port serves may read it. A client that needs credentials must therefore present the token or the
-certificate of an existing user, who needs no permission.
+certificate of an existing user, who needs no permission. As in etcd, `etcd_metrics_listen` and `etcd_access_rules`
+require neither.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ _PERMISSION_DENIED_BODY: Final = (
 )
 
 
-def serve_metrics(exchange: Exchange, client: Client, fetch_metrics: FetchMetrics) -> None:
-    """Serve `/metrics`."""
+def serve_metrics(exchange: Exchange, client: Client | None, fetch_metrics: FetchMetrics) -> None:
+    """Serve `/metrics`. Without a `client`, no credentials are needed."""
 
     def send(text: bytes | None) -> None:
         if text is None:
@@ -52,7 +53,10 @@ def serve_metrics(exchange: Exchange, client: Client, fetch_metrics: FetchMetric
     if not require_get_or_head(exchange):
         return
     exchange.is_working = True
-    client.run(_check_authentication(), lambda _: fetch_metrics(send), on_error)
+    if client is None:
+        fetch_metrics(send)
+    else:
+        client.run(_check_authentication(), lambda _: fetch_metrics(send), on_error)
 
 
 def _check_authentication() -> Procedure:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import logging
 import os
 import resource
 import sys
 
-from danube_raft.config import split_address
-from danube_raft.errors import DanubeRaftError, PortInUse
+from danube_raft.errors import DanubeRaftError
+from danube_raft.grpc.exchange import RequestHandler
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
+from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.scrapes import MetricsFetcher
-from danube_raft.node.etcd.service import parse_status
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
+from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates, certificate_user
 from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
@@ -39,6 +41,14 @@ GC_THRESHOLD = 50_000
 """Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
 SHUTDOWN_GRACE_S = 0.5
 """The grace period for in-flight requests when the node stops."""
+MAX_MONITORING_CONNECTIONS = 256
+"""`etcd_metrics_listen` has a limit of its own, so that a liveness probe passes when clients exhaust theirs."""
+SERVING_READ_TIMEOUT_MS = 800
+"""Below the default `slow_request_ms`, so that waiting for a quorum logs no slow requests."""
+SERVING_MESSAGE = 'the node is ready to serve client requests {"status":"SERVING"}'
+"""Testcontainers waits for these words or this JSON field, which etcd logs."""
+
+log = logging.getLogger("danube_raft.etcd")
 
 
 def serve(boot: Boot) -> int:
@@ -75,6 +85,8 @@ class _EtcdProcess:
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         self._grpc_port = GrpcPort(self._router.serve, connections_max, certificate_user)
+        self._monitoring_port = GrpcPort(self._router.serve_only_monitoring, MAX_MONITORING_CONNECTIONS)
+        self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
         self._progress_report_count = 0
 
@@ -84,9 +96,12 @@ class _EtcdProcess:
         report_task = loop.create_task(self._report_to_supervisor())
         reload_task = loop.create_task(self._reload_certificates())
         auth_task = loop.create_task(self._poll_auth_enabled())
+        self._exit_stack.callback(auth_task.cancel)
         try:
+            await self._listen_for_monitoring()
             if await self._wait_for_feature_level():
-                await self._listen()
+                urls = await self._listen_for_clients()
+                self._exit_stack.callback(loop.create_task(self._log_when_serving(urls)).cancel)
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
                 LeaderPoll(self._node_link, self._router.leader_changed).query_leader()
                 await self._stop_event.wait()
@@ -94,19 +109,46 @@ class _EtcdProcess:
         finally:
             report_task.cancel()
             reload_task.cancel()
-            auth_task.cancel()
+            await self._monitoring_port.drain(0)
+            await self._grpc_port.drain(0)
+            self._exit_stack.close()
             loop.remove_reader(sys.stdin.fileno())
             self._node_link.close()
 
-    async def _listen(self) -> None:
-        config = self._config
-        try:
-            bound_socket = bind_tcp_socket(*split_address("etcd_listen", config.etcd_listen))
-            await self._grpc_port.listen(bound_socket, self._certificates.context_for_connection)
-        except OSError as error:
-            raise PortInUse(
-                f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
-            ) from None
+    async def _listen_for_monitoring(self) -> None:
+        """Probes are served from the start. They report no leader until clients are served too."""
+        self._router.has_leader = False
+        serve, get_tls_context = self._router.serve_only_monitoring, self._certificates.context_for_monitoring
+        if urls := await listen_on_urls(
+            self._monitoring_port, self._config, "etcd_metrics_listen", serve, get_tls_context, self._exit_stack
+        ):
+            log.info("serving probes and metrics at %s", ",".join(urls))
+
+    async def _listen_for_clients(self) -> list[str]:
+        """Returns the URLs with their actual ports."""
+        router, get_tls_context = self._router, self._certificates.context_for_connection
+        handler_by_setting: dict[str, RequestHandler] = {
+            "etcd_listen": router.serve_only_grpc if self._config.etcd_http_listen else router.serve,
+            "etcd_http_listen": router.serve_only_http,
+        }
+        urls = []
+        for name, serve in handler_by_setting.items():
+            urls += await listen_on_urls(self._grpc_port, self._config, name, serve, get_tls_context, self._exit_stack)
+        router.has_leader = True
+        return urls
+
+    async def _log_when_serving(self, urls: list[str]) -> None:
+        """Log `SERVING_MESSAGE` once a linearizable read has succeeded, which needs a quorum."""
+        client = Client(self._node_link, INTERNAL_SUPERUSER)
+        while True:
+            with contextlib.suppress(EtcdError):
+                if self._router.has_leader:
+                    await client.request(READ_BARRIER._replace(timeout_ms=SERVING_READ_TIMEOUT_MS))
+                    break
+            await asyncio.sleep(RETRY_DELAY_S)
+        # Testcontainers matches the JSON field without a space after the colon.
+        json_options = {"fields": {"status": "SERVING", "urls": urls}, "separators": (",", ":")}
+        log.info("%s at %s", SERVING_MESSAGE, ",".join(urls), extra=json_options)
 
     async def _wait_for_feature_level(self) -> bool:
         """Wait until the cluster reaches the required feature level. Returns False if the node stops first."""
@@ -125,8 +167,8 @@ class _EtcdProcess:
         return {} if reply[REPLY_STATUS] else parse_status(reply)
 
     async def _poll_auth_enabled(self) -> None:
-        """With a cluster key and authentication enabled, a password may replace the client certificate."""
-        while self._boot.keys is not None and self._config.etcd_client_ca_file:
+        """With a cluster key and authentication enabled, a password may replace the certificate, unlike in etcd."""
+        while self._boot.keys is not None and self._config.etcd_client_ca_file and not self._config.etcd_access_rules:
             if status := await self._query_node_status():
                 self._certificates.is_client_certificate_optional = status["auth_enabled"]
             await asyncio.sleep(AUTH_POLL_INTERVAL_S)

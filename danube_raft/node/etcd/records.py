@@ -52,6 +52,14 @@ def server_error(status: Status, text: str) -> EtcdError:
     return EtcdError(status, f"etcdserver: {text}")
 
 
+def gateway_certificate_error() -> EtcdError:
+    """etcd's error for a request to the JSON gateway with a certificate that has a common name."""
+    return EtcdError(
+        Status.INVALID_ARGUMENT,
+        "CommonName of client sending a request against gateway will be ignored and not used as expected",
+    )
+
+
 def plaintext_credentials_error() -> EtcdError:
     """The error for a password or a token on a port that other hosts reach without TLS."""
     return server_error(

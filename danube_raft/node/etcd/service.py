@@ -26,7 +26,6 @@ from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
-    plaintext_credentials_error,
     server_error,
     translate_error,
 )
@@ -93,13 +92,17 @@ class Client(NamedTuple):
     credentials: Credentials = Credentials(has_open_access=False)
     """The credentials that are packed into `user`."""
     host: str = ""
+    password_error: Callable[[], EtcdError] | None = None
+    """Returns why this client may use neither passwords nor tokens; None if it may."""
     is_token_ignored: bool = False
-    """Whether the client sent a token without TLS to a port that does not accept plaintext tokens."""
+    """Whether `password_error` is the reason why the client has no credentials."""
 
     def translate_error(self, reply: WireReply) -> EtcdError:
         """The error for this client when the node has rejected its request."""
         error = translate_error(reply)
-        return plaintext_credentials_error() if self.is_token_ignored and error.details == NO_CREDENTIALS else error
+        if self.password_error is not None and self.is_token_ignored and error.details == NO_CREDENTIALS:
+            return self.password_error()
+        return error
 
     async def request(self, node_request: NodeRequest) -> WireReply:
         """Send one request to the node, and return its reply. Raises EtcdError."""

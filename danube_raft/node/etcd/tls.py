@@ -46,10 +46,17 @@ class Certificates:
             self._load(self._read_files())
 
     def context_for_connection(self) -> ssl.SSLContext | None:
-        """The context for a new connection."""
+        """The context for a new connection to the etcd API."""
+        return self._prepare_context(ssl.CERT_OPTIONAL if self.is_client_certificate_optional else ssl.CERT_REQUIRED)
+
+    def context_for_monitoring(self) -> ssl.SSLContext | None:
+        """The context for a new connection to `etcd_metrics_listen`, where no password can replace a certificate."""
+        return self._prepare_context(ssl.CERT_REQUIRED)
+
+    def _prepare_context(self, verify_mode: ssl.VerifyMode) -> ssl.SSLContext | None:
         context = self.context
         if context is not None and self._config.etcd_client_ca_file:
-            context.verify_mode = ssl.CERT_OPTIONAL if self.is_client_certificate_optional else ssl.CERT_REQUIRED
+            context.verify_mode = verify_mode
         return context
 
     def refresh(self) -> None:

@@ -45,7 +45,7 @@ class JsonFormatter(logging.Formatter):
             fields.setdefault(name, value)
         if record.exc_info:
             fields["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(fields, default=str)
+        return json.dumps(fields, default=str, separators=getattr(record, "separators", None))
 
 
 def _text_formatter(process: str) -> logging.Formatter:

@@ -2,20 +2,22 @@
 
 While authentication is disabled, the following callers are *open*, which means that they have unrestricted access:
 
-    without a cluster key    all
-    with a cluster key       all callers of a loopback port without a client CA; with `etcd_certificates_admin`, also
-                             callers that present a certificate
+    without a cluster key, or    all
+    with `etcd_access_rules`
+    with a cluster key           all callers of a loopback address or Unix socket if there is no client CA; with
+                                 `etcd_certificates_admin`, also callers that present a certificate
 
-A port that other hosts reach without TLS ignores tokens, unless `etcd_plaintext_passwords` is set.
+A listener that other hosts reach without TLS ignores tokens, unless `etcd_plaintext_passwords` or `etcd_access_rules`
+is set. With `etcd_access_rules` and authentication enabled, the JSON gateway rejects a caller whose certificate names a
+user, as etcd's does.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from danube_raft.config import split_address
-from danube_raft.config.addresses import is_loopback
 from danube_raft.grpc.exchange import Caller, Exchange
+from danube_raft.node.etcd.records import gateway_certificate_error, plaintext_credentials_error
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.transport.node_link import NodeLink
@@ -37,16 +39,19 @@ class Callers:
     """Maps each request to its `Client`."""
 
     def __init__(self, link: NodeLink, has_cluster_key: bool) -> None:
-        config = link.config
+        self._config = link.config
         self._link = link
-        listens_on_loopback = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
-        self.accepts_passwords = listens_on_loopback or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
-        """Whether clients may send passwords and tokens to this port."""
-        self._is_anonymous_admin_by_default = not has_cluster_key or (
-            listens_on_loopback and not config.etcd_client_ca_file
-        )
-        self._is_cert_user_admin_by_default = not has_cluster_key or config.etcd_certificates_admin
+        self._is_open_to_all = not has_cluster_key or link.config.etcd_access_rules
         self._client_cache: dict[tuple[Caller, str | None], Client] = {}
+
+    def client_for_json_request(self, exchange: Exchange) -> Client:
+        """The sender of a request to the JSON gateway."""
+        caller, config = exchange.caller, self._config
+        if not (caller.user and config.etcd_access_rules and config.etcd_certificate_users):
+            return self.client_for_request(exchange)
+        credentials = Credentials(has_open_access=True)
+        user = pack_caller(credentials.pack(), caller.host.encode())
+        return Client(self._link, user, credentials, caller.host, gateway_certificate_error, is_token_ignored=True)
 
     def client_for_request(self, exchange: Exchange) -> Client:
         """The sender of a request."""
@@ -64,10 +69,17 @@ class Callers:
         return client
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:
-        has_open_access = (
-            self._is_anonymous_admin_by_default if caller.user is None else self._is_cert_user_admin_by_default
+        config = self._config
+        if caller.user is None:
+            has_open_access = self._is_open_to_all or (caller.is_local and not config.etcd_client_ca_file)
+        else:
+            has_open_access = self._is_open_to_all or config.etcd_certificates_admin
+        accepts_passwords = (
+            caller.is_local or caller.uses_tls or config.etcd_plaintext_passwords or config.etcd_access_rules
         )
-        is_token_ignored = bool(token) and not self.accepts_passwords
-        credentials = Credentials(has_open_access, b"" if is_token_ignored else token, (caller.user or "").encode())
+        is_token_ignored = bool(token) and not accepts_passwords
+        name = caller.user if caller.user and config.etcd_certificate_users else ""
+        credentials = Credentials(has_open_access, b"" if is_token_ignored else token, name.encode())
         user = pack_caller(credentials.pack(), caller.host.encode())
-        return Client(self._link, user, credentials, caller.host, is_token_ignored)
+        password_error = None if accepts_passwords else plaintext_credentials_error
+        return Client(self._link, user, credentials, caller.host, password_error, is_token_ignored)

@@ -219,11 +219,16 @@ async def _auth_status(_: Any, client: Client) -> Any:
     return with_header(response, reply)
 
 
+def _require_passwords_allowed(client: Client) -> None:
+    """Raise EtcdError if passwords of this client would cross the network in plaintext without permission."""
+    if client.password_error is plaintext_credentials_error:
+        raise plaintext_credentials_error()
+
+
 class AuthService:
     """The calls that involve passwords, and the table of all calls."""
 
-    def __init__(self, accepts_passwords: bool) -> None:
-        self._accepts_passwords = accepts_passwords
+    def __init__(self) -> None:
         self._password_verifier = Logins()
         handlers_by_method: dict[str, AuthHandler] = {
             "AuthEnable": self._enable_auth,
@@ -249,13 +254,9 @@ class AuthService:
             for name, handler in handlers_by_method.items()
         }
 
-    def _require_passwords_allowed(self) -> None:
-        if not self._accepts_passwords:
-            raise plaintext_credentials_error()
-
     async def _enable_auth(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
-        self._require_passwords_allowed()
+        _require_passwords_allowed(client)
         return _header_only_response(await _submit_auth_change(client, AuthEnableOp()))
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
@@ -267,7 +268,8 @@ class AuthService:
         credentials = client.credentials
         if not login.auth_enabled and (credentials.has_open_access or credentials.name):
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
-        self._require_passwords_allowed()
+        if client.password_error is not None:
+            raise client.password_error()
         has_token = login.token is not None and hmac.compare_digest(login.token, credentials.token)
         if not await self._password_verifier.verify(
             client.host, name, request.password.encode(), login.password_hash, has_token
@@ -293,7 +295,7 @@ class AuthService:
         return _header_only_response(await _submit_auth_change(client, change_op))
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
-        self._require_passwords_allowed()
+        _require_passwords_allowed(client)
         password = request.password.encode()
         if len(password) > MAX_PASSWORD_BYTES:
             raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {MAX_PASSWORD_BYTES} bytes")
