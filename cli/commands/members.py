@@ -218,29 +218,29 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
     versions = _query_versions(rows, settings)
-    members_json: list[ListedMember] = [{**row, "version": versions.get(row["node_id"])} for row in rows]
+    members_json: list[ListedMember] = [
+        {**row, "version": versions.get(row["client_addr"] or row["node_id"])} for row in rows
+    ]
     display_rows: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
     show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)
 
 
-def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[int, str]:
-    """Return the version of each responding member, by node ID."""
+def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str | int, str]:
+    """Return the version of each responding member, by its client address, or by its node ID if it has none."""
     from danube_raft.errors import DanubeRaftError
 
     rows = [row for row in member_rows if row.get("reachable") is not False]
-    node_ids_by_address = {row["client_addr"]: row["node_id"] for row in rows if row["client_addr"]}
-    versions = {}
+    versions: dict[str | int, str] = {}
     with replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS)).store() as store:
-        if node_ids_by_address:
-            *_, statuses = query_statuses(store, list(node_ids_by_address))
-            versions = {
-                node_ids_by_address[status["endpoint"]]: status["version"] for status in statuses if "version" in status
-            }
+        if addresses := [row["client_addr"] for row in rows if row["client_addr"]]:
+            *_, statuses = query_statuses(store, addresses)
+            versions = {status["endpoint"]: status["version"] for status in statuses if "version" in status}
         for node_id in [row["node_id"] for row in rows if not row["client_addr"]]:
             with suppress(DanubeRaftError):
-                versions[node_id] = store.member_report(node_id, "status")["version"]
+                if version := store.member_report(node_id, "status").get("version"):
+                    versions[node_id] = version
     return versions
 
 

@@ -86,15 +86,15 @@ class LeaderRequest(NamedTuple):
     request: WireArray
 
 
-class ReportRequest(NamedTuple):
-    """Request a member's `status`, `diagnostics` or `usage`. The reply is ReportReply."""
+class FetchReport(NamedTuple):
+    """Request a member's `status`, `diagnostics` or `usage`. The reply is PackedReport."""
 
     id: int
     node_id: int
     report: str
 
 
-class ReportReply(NamedTuple):
+class PackedReport(NamedTuple):
     """A packed report, on its way to the kv-server that requested it. `id` is (node, boot epoch, counter)."""
 
     id: tuple[int, int, int]
@@ -224,7 +224,7 @@ class StatusReply(NamedTuple):
 
 
 class BuildReport(NamedTuple):
-    """A member has requested a report of this node. The reply is ReportReply."""
+    """A member has requested a report of this node. The reply is PackedReport."""
 
     id: tuple[int, int, int]
     report: str
@@ -536,7 +536,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | ReportRequest | ReportReply | BuildReport | MemoryCapacity | KeyRecipients
+    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

@@ -23,11 +23,12 @@ STORE_METHODS = [
     "enable_user_copies", "get", "get_bulk", "get_children",
     "get_childrens", "get_many", "get_prefix", "grant_permission", "grant_role", "keys", "leadership", "lease",
     "lease_grant", "lease_keep_alive", "lease_keys", "lease_list", "lease_revoke", "lease_time_to_live",
-    "list_and_watch", "lock", "lock_list", "member_history", "members", "mirror", "pages", "promote_member", "put",
+    "list_and_watch", "lock", "lock_list", "member_history", "member_report", "members", "mirror", "pages",
+    "promote_member", "put",
     "put_many", "put_with_ttl", "quota", "range", "remove_member", "remove_password", "remove_role", "remove_user",
     "remove_user_key", "revision", "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
     "set_user", "snapshot_chunk", "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "txn_many",
-    "usage", "users", "watch", "whoami", "member_report",
+    "usage", "users", "watch", "whoami",
 ]  # fmt: skip
 
 

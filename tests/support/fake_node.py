@@ -402,6 +402,9 @@ class FakeNode:
             },
         )
 
+    def _member_report(self, node_id, report):
+        return getattr(self, f"_{report}")()
+
     def _members(self):
         return [MEMBER], True
 

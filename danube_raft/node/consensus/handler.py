@@ -157,7 +157,7 @@ class Consensus(Handler):
             local.Applied: self._on_entries_applied,
             local.MemoryCapacity: self._on_memory_capacity,
             local.StatusRequest: self._on_status_request,
-            **dict.fromkeys((local.ReportRequest, local.ReportReply), self._on_report_message),
+            **dict.fromkeys((local.FetchReport, local.PackedReport), self._on_report_message),
             local.TransferLeadership: self._on_leader_transfer_request,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
             local.SnapshotDone: self._on_snapshot_done,
@@ -345,7 +345,7 @@ class Consensus(Handler):
         status = self._diagnostics(now) if message.diagnostics else self.report(now)
         self.outbox.append((KV, local.StatusReply(message.id, status)))
 
-    def _on_report_message(self, message: local.ReportRequest | local.ReportReply, now: int) -> None:
+    def _on_report_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:
         if self._core is not None:
             self._report_relay.on_kv_message(message, now)
 

@@ -1,7 +1,7 @@
 """Carries requests for a member's status, diagnostics or load between kv-servers (`kv_server/member_reports.py`).
 
-    kv-server --ReportRequest--> consensus --ReportRequest--> consensus --BuildReport--> kv-server
-    kv-server <--ReportReply---- consensus <--ReportReply---- consensus <--ReportReply-- kv-server
+    kv-server --FetchReport--> consensus --ReportRequest--> consensus --BuildReport--> kv-server
+    kv-server <-PackedReport-- consensus <---ReportReply--- consensus <-PackedReport-- kv-server
 
 The relay has no state and needs no leader. Any message may be lost, because the requesting kv-server retries.
 """
@@ -33,9 +33,9 @@ class ReportRelay:
         self._send = send
         self._read_consensus_part = read_consensus_part
 
-    def on_kv_message(self, message: local.ReportRequest | local.ReportReply, now: int) -> None:
+    def on_kv_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:
         """Pass on a request or a reply of the local kv-server."""
-        if isinstance(message, local.ReportReply):
+        if isinstance(message, local.PackedReport):
             requester_id = message.id[ORIGIN_NODE_ID]
             if requester_id == self._node_id:
                 self._outbox.append((KV, message))
@@ -53,7 +53,7 @@ class ReportRelay:
         if isinstance(message, peer.ReportRequest) and message.id[:ORIGIN_SEQ] == (header.sender, header.boot_epoch):
             self._build_report(message, now)
         elif isinstance(message, peer.ReportReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
-            self._outbox.append((KV, local.ReportReply(*message)))
+            self._outbox.append((KV, local.PackedReport(*message)))
         else:
             return False
         return True

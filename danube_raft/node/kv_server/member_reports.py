@@ -19,7 +19,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.cluster_operations import MemberReportOp, MemberReportResult
 from danube_raft.wire.entry import ORIGIN_SEQ
 from danube_raft.wire.limits import MAX_REQUEST_BYTES
-from danube_raft.wire.local import BuildReport, ReportReply, ReportRequest
+from danube_raft.wire.local import BuildReport, FetchReport, PackedReport
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 RETRY_INTERVAL_MS = 300
@@ -30,11 +30,11 @@ class MemberReportService(Service):
 
     def __init__(self, replica: Replica, status_service: StatusService, usage_service: UsageService) -> None:
         self.operations = route(MemberReportOp, self._request_report)
-        self.messages = {BuildReport: self._build_report, ReportReply: self._on_reply}
+        self.messages = {BuildReport: self._build_report, PackedReport: self._on_reply}
         self._replica = replica
         self._status_service = status_service
         self._usage_service = usage_service
-        self._pending_requests: PendingRequests[ReportRequest] = PendingRequests(
+        self._pending_requests: PendingRequests[FetchReport] = PendingRequests(
             Quota(replica.config, "{} requests for reports are already pending; retry shortly")
         )
         self._request_ids = itertools.count(1)
@@ -43,12 +43,12 @@ class MemberReportService(Service):
     def _request_report(self, op: MemberReportOp, request: ClientRequest, now: int) -> None:
         if not len(self._pending_requests):
             self._retry_at = now + RETRY_INTERVAL_MS
-        report_request = ReportRequest(next(self._request_ids), op.node_id, op.report)
+        report_request = FetchReport(next(self._request_ids), op.node_id, op.report)
         self._pending_requests.add(report_request, request)
         self._replica.send(report_request)
         self.wake()
 
-    def _on_reply(self, reply: ReportReply, now: int) -> None:  # noqa: ARG002
+    def _on_reply(self, reply: PackedReport, now: int) -> None:  # noqa: ARG002
         for _, request in self._pending_requests.pop_matching(lambda pending: pending.id == reply.id[ORIGIN_SEQ]):
             self._replica.respond(request, MemberReportResult(codec.unpack_with_maps(reply.report)))
 
@@ -75,4 +75,4 @@ class MemberReportService(Service):
         packed_report = codec.pack(report)
         # A frame over the peer's limit would close the connection that carries the heartbeats.
         if len(packed_report) <= MAX_REQUEST_BYTES:
-            self._replica.send(ReportReply(message.id, packed_report))
+            self._replica.send(PackedReport(message.id, packed_report))

@@ -63,7 +63,7 @@ def cpu_times() -> tuple[int, int]:
 
 
 def peer_address(descriptor: int) -> tuple[str, int]:
-    """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
+    """Host and port at the other end of a connection that ZeroMQ holds: `local` for a Unix socket, empty if closed."""
     # Do not duplicate the descriptor: `socket.fromfd` leaks the duplicate if the number now belongs to a file.
     with suppress(OSError, ValueError):
         connection = socket.socket(fileno=descriptor)
@@ -73,6 +73,7 @@ def peer_address(descriptor: int) -> tuple[str, int]:
             connection.detach()
         if isinstance(address, tuple):
             return str(address[0]).removeprefix("::ffff:"), int(address[1])
+        return "local", 0
     return "", 0
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import zmq
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_address, split_listen_address
-from danube_raft.config.addresses import LOCAL_SOCKET_NAME, local_socket_path
+from danube_raft.config.addresses import local_socket_path
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.net import (
     can_bind_ipv6,
@@ -43,6 +43,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import connect, require_authentication
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect, open_context
 from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.storage.files import make_private
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
@@ -152,17 +153,6 @@ def rebind(socket: zmq.Socket[bytes], address: str) -> None:
             return
 
 
-def _make_private_dir(directory: Path) -> None:
-    """Create a directory for this user alone, or revoke the access that others have to it. Raises OSError.
-
-    The umask is not enough, because a default ACL overrides it, and Kubernetes opens a volume's files to its `fsGroup`.
-    A file system with fixed modes rejects or ignores the change, but it has no sockets either (`socket_dir.py`).
-    """
-    directory.mkdir(mode=0o700, exist_ok=True)
-    if directory.stat().st_mode & 0o077 and not (directory / LOCAL_SOCKET_NAME).is_file():
-        directory.chmod(0o700)
-
-
 class ClientPort:
     """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
 
@@ -257,7 +247,9 @@ class ClientPort:
 
     def _listen_locally(self, path: Path) -> None:
         try:
-            _make_private_dir(path.parent)
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            # A default ACL overrides the umask, and Kubernetes opens the directories of a volume to its `fsGroup`.
+            make_private(path.parent)
             url = ipc_url(self._config.client_listen_endpoint)
         except OSError as error:
             self.socket.close()

@@ -1,0 +1,26 @@
+"""A Raft port with several addresses."""
+
+import socket
+from collections import Counter
+from contextlib import closing
+
+import zmq
+from ports import free_ports
+from real_node import WAIT_S
+
+from danube_raft.config import Config
+from danube_raft.node.transport.peers import PeerPort
+
+
+def test_pause_drops_the_connections_of_every_address():
+    (port_number,) = free_ports(1)
+    addresses = [("127.0.0.1", port_number), ("127.0.0.2", port_number)]
+    config = Config(raft_listen=f"localhost:{port_number},127.0.0.2:{port_number},127.0.0.1:0")
+    with zmq.Context() as context, closing(PeerPort(context, config, Counter())) as port:
+        for _ in range(2):
+            connections = [socket.create_connection(address, WAIT_S) for address in addresses]
+            assert [connection.recv(1) for connection in connections] == [b"\xff", b"\xff"]
+            port.resume(60_000)
+            for connection in connections:
+                with connection, connection.makefile("rb") as stream:
+                    assert len(stream.read()) == 9, "the rest of the greeting's signature, then the end"
