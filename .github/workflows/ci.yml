@@ -27,7 +27,7 @@ jobs:
       - uses: actions/setup-go@v5
         with:
           go-version-file: tests/etcd/go.mod
-          cache-dependency-path: tests/etcd/go.sum
+          cache-dependency-path: tests/etcd/**/go.sum
       - uses: actions/setup-node@v4
         with:
           node-version: 22

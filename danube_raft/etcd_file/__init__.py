@@ -7,5 +7,13 @@
     supplement                             the bucket for state that etcd's format cannot represent
     reader, writer                         whole files
 
+The other modules inspect the data directory of a stopped member, and never write to it:
+
+    wal                                    the records of the write-ahead log
+    entries, raft_log                      what a Raft entry can change; the log that the records describe
+    membership, raft_snapshot              the members, from the last Raft snapshot and the entries after it
+    member_dir                             the report on one directory
+    completeness                           which member's database holds every acknowledged write
+
 The layout is the same from etcd 3.4 to 3.7.
 """

@@ -117,15 +117,25 @@ class BoltReader:
             previous_key = key
             yield key, value
 
+    def last_key(self, bucket: bytes) -> bytes:
+        """The highest key of a bucket; empty if it has none. Reads only one path, and may precede `items`."""
+        header = self._bucket_headers.get(bucket, b"")
+        if len(header) < BUCKET_HEADER.size:
+            raise Corrupt(f"bucket {bucket!r} is missing or its header is truncated")
+        root_page, _ = BUCKET_HEADER.unpack_from(header)
+        visited_pages, pages_read = self._visited_pages.copy(), self._pages_read
+        page = self._read_page(root_page) if root_page else header[BUCKET_HEADER.size :]
+        while root_page and _page_kind(page) == BRANCH_PAGE:
+            page = self._read_page(_child_pages(page)[-1])
+        self._visited_pages, self._pages_read = visited_pages, pages_read
+        return max((key for _, key, _ in _leaf_items(page)), default=b"")
+
     def _walk_tree(self, root_page: int) -> Iterator[tuple[int, bytes, bytes]]:
         pending_pages = [root_page]
         while pending_pages:
             page = self._read_page(pending_pages.pop())
             if _page_kind(page) == BRANCH_PAGE:
-                children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))]
-                if not children:
-                    raise Corrupt("a branch page is empty")
-                pending_pages += reversed(children)
+                pending_pages += reversed(_child_pages(page))
             else:
                 yield from _leaf_items(page)
 
@@ -160,6 +170,13 @@ def _packed_element_headers(page: bytes) -> bytes:
     if end_offset > len(page):
         raise Corrupt("a page has more elements than fit into it")
     return page[PAGE_HEADER.size : end_offset]
+
+
+def _child_pages(page: bytes) -> list[int]:
+    children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))]
+    if not children:
+        raise Corrupt("a branch page is empty")
+    return children
 
 
 def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:

@@ -22,7 +22,9 @@ AUTH: Final = b"auth"
 USERS: Final = b"authUsers"
 ROLES: Final = b"authRoles"
 ALARMS: Final = b"alarm"
-MEMBERSHIP_BUCKETS: Final = (ALARMS, b"cluster", b"members", b"members_removed")
+MEMBERS: Final = b"members"
+REMOVED_MEMBERS: Final = b"members_removed"
+MEMBERSHIP_BUCKETS: Final = (ALARMS, b"cluster", MEMBERS, REMOVED_MEMBERS)
 """Buckets that describe the members of one cluster. They are never converted."""
 
 CONSISTENT_INDEX_KEY: Final = b"consistent_index"

@@ -1,4 +1,4 @@
-"""The part of the protobuf wire format that etcd's buckets use: varints and length-delimited fields.
+"""The part of the protobuf wire format that etcd's files use: varints and length-delimited fields.
 
 The protobuf library is an optional dependency, and recovery must work without it. Integers are unsigned here, so a
 negative int64 appears as its two's complement. The store keeps lease ids in the same form.
@@ -6,6 +6,7 @@ negative int64 appears as its two's complement. The store keeps lease ids in the
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from danube_raft.errors import Corrupt
@@ -46,6 +47,30 @@ def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]
     if offset != size:
         raise Corrupt("a protobuf message is truncated")
     return fields
+
+
+def iter_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
+    """The number and value of each field, for messages that `decode` cannot describe. Raises Corrupt."""
+    offset = 0
+    while offset < len(data):
+        tag, offset = decode_varint(data, offset)
+        varint, offset = decode_varint(data, offset)
+        if tag & 7 == _WIRE_TYPE_VARINT:
+            yield tag >> 3, varint
+        elif tag & 7 == _WIRE_TYPE_BYTES and offset + varint <= len(data):
+            yield tag >> 3, data[offset : offset + varint]
+            offset += varint
+        else:
+            raise Corrupt("a protobuf message is truncated or has a field of an unknown type")
+
+
+def decode_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """The varint at `offset`, and the offset after it. Raises Corrupt."""
+    try:
+        first_byte = data[offset]
+        return (first_byte, offset + 1) if first_byte < 0x80 else _decode_long_varint(data, offset + 1, first_byte)
+    except IndexError:
+        raise Corrupt("a protobuf message is truncated") from None
 
 
 def _decode_long_varint(data: bytes, offset: int, first_byte: int) -> tuple[int, int]:

@@ -83,7 +83,7 @@ def read_etcd_file(
     return _MachineBuilder(BoltReader(descriptor, on_progress), import_quota_bytes).build()
 
 
-def _read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
+def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
     """An index, a term, or the main part of a revision; 0 if it is missing."""
     number = int.from_bytes(meta.get(name, b"")[:8])
     if number > MAX_INTEGER // 2:
@@ -91,7 +91,8 @@ def _read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
     return number
 
 
-def _check_version(meta: Mapping[bytes, bytes]) -> None:
+def check_storage_version(meta: Mapping[bytes, bytes]) -> None:
+    """Raise NewerFormat if the bucket `meta` is from an etcd that is newer than this release."""
     match = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION_KEY, b""))
     if match and (int(match[1]), int(match[2])) > NEWEST_STORAGE_VERSION:
         newest_version = ".".join(map(str, NEWEST_STORAGE_VERSION))
@@ -121,15 +122,15 @@ class _MachineBuilder:
         file, machine, saved_state = self._file, self._machine, self._supplement
         self._warn_about_file_integrity()
         meta = dict(file.items(buckets.META))
-        _check_version(meta)
-        machine.applied_index = max(1, _read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
-        machine.applied_term = max(1, _read_meta_integer(meta, buckets.TERM_KEY))
+        check_storage_version(meta)
+        machine.applied_index = max(1, read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
+        machine.applied_term = max(1, read_meta_integer(meta, buckets.TERM_KEY))
         machine.cluster_ms = saved_state.cluster_ms
         machine.set_feature_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
         etcd_compact_revision = max(
-            _read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),
-            _read_meta_integer(meta, buckets.SCHEDULED_COMPACTION_KEY),
+            read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),
+            read_meta_integer(meta, buckets.SCHEDULED_COMPACTION_KEY),
         )
         compaction_revision = (
             saved_state.compaction_revision if self._is_untouched_by_etcd else max(0, etcd_compact_revision - 1)
