@@ -47,7 +47,7 @@ def check_member_settings(config: Config) -> None:
     for url in member.peer_urls:
         if not peer_url_address(url):
             raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
-    if member.size_bytes > MAX_ETCD_MEMBER_BYTES:
+    if not member.is_within_size_limit:
         raise ConfigInvalid(
             f"member_name, etcd_peer_urls and etcd_advertise take {member.size_bytes} bytes together, over the limit "
             f"of {MAX_ETCD_MEMBER_BYTES}"

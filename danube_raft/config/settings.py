@@ -185,7 +185,8 @@ class Config:
             "connect then has full access until authentication is enabled, passwords need no TLS, and `/metrics` "
             "needs no credentials.")
     member_name: str = setting(ETCD, "",
-        doc="Name under which etcd's member list shows this node. If empty, its Raft address is shown.")
+        doc="Name under which etcd's member list shows this node. If it never had a name, its Raft address is "
+            "shown.")
     etcd_peer_urls: str = setting(ETCD, "",
         doc="Comma-separated peer URLs that etcd's member list shows for this node. They do not affect connections. "
             "Once the cluster has stored URLs, only `etcdctl member update` or a new Raft address changes them. If "

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES
 from danube_raft.wire.limits import (
     MAX_IDS_PER_ALLOCATION,
     MAX_INTEGER,
@@ -195,6 +196,16 @@ def check_member_id(arg_name: str, value: Any) -> None:
     """Validate an etcd member ID. The member does not have to exist."""
     if type(value) is not int or not 0 <= value < 2**64:
         raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^64 - 1")
+
+
+def check_peer_urls(arg_name: str, value: Any) -> None:
+    """An array of strings. The leader validates them as URLs."""
+    if (
+        type(value) is not tuple
+        or not all(type(url) is str for url in value)
+        or sum(map(len, value)) + len(value) > MAX_ETCD_MEMBER_BYTES
+    ):
+        raise InvalidArgument(f"{arg_name} must be a list of URLs with at most {MAX_ETCD_MEMBER_BYTES} bytes in all")
 
 
 def check_lease_id_or_zero(arg_name: str, value: Any) -> None:

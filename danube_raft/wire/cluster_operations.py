@@ -203,6 +203,27 @@ class ChangeMembersOp(_AdminRequest[ChangeMembersResult], name="change_members")
     force: BoolArg = False
 
 
+INVALID_MEMBER_URLS = "given member URLs are invalid"
+NOT_A_LEARNER = "can only promote a learner member"
+TOO_MANY_LEARNERS = "too many learner members in cluster"
+TOO_MANY_RESERVATIONS = "re-configuration failed due to not enough started members"
+"""These errors of `change_etcd_members` have etcd's texts, which its clients match."""
+
+
+class ChangeEtcdMembersOp(_AdminRequest[ChangeMembersResult], name="change_etcd_members"):
+    """Start or continue a change of the members that etcd's clients see, from feature level 4.
+
+    Result: as for change_members. `add` reserves `member_id` for the node at `peer_urls`. Repeat the request until it
+    is done, with `is_repeat` once it may have had an effect.
+    """
+
+    action: Annotated[str, arguments.one_of("add", "update", "promote", "remove", "transfer")]
+    member_id: Annotated[int, arguments.check_member_id]
+    peer_urls: Annotated[tuple[str, ...], arguments.check_peer_urls] = ()
+    learner: BoolArg = False
+    is_repeat: BoolArg = False
+
+
 # ---------------------------------------------------------------- digests
 
 

@@ -118,6 +118,10 @@ class EtcdMember(NamedTuple):
         return sum(len(text.encode()) + 1 for text in (self.name, *self.peer_urls, *self.client_urls))
 
     @property
+    def is_within_size_limit(self) -> bool:
+        return self.size_bytes <= MAX_ETCD_MEMBER_BYTES
+
+    @property
     def has_attributes(self) -> bool:
         """Whether it has a name or a URL."""
         return bool(self.name or self.peer_urls or self.client_urls)

@@ -62,6 +62,23 @@ class MemberStatus(TypedDict):
     """The URL of the member's etcd port; empty if it has none. Only in `members`, and not from 0.1.0 nodes."""
 
 
+class EtcdMemberStatus(TypedDict):
+    """A member as etcd's clients see it."""
+
+    member_id: int
+    """The member's ID for etcd's clients, an unsigned 64-bit integer."""
+    node_id: int
+    """The member's node ID; 0 if its node has yet to join."""
+    name: str
+    """The member's name; empty until its node has joined."""
+    peer_urls: Sequence[str]
+    """The member's peer URLs."""
+    client_urls: Sequence[str]
+    """The URLs of the member's etcd port."""
+    is_learner: bool
+    """Whether the member is a learner, or will join as a learner."""
+
+
 class MemberChangeProgress(TypedDict):
     """The progress of a membership change."""
 
@@ -143,6 +160,14 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Human-readable text that names the members that have lost their data."""
     members: Sequence[MemberStatus]
     """The members of the cluster, as seen by this node."""
+    etcd_members: Sequence[EtcdMemberStatus]
+    """The members that etcd's clients see, including members whose nodes have yet to join."""
+    etcd_cluster_id: int
+    """The cluster ID that etcd's clients see."""
+    etcd_member_id: int
+    """This node's member ID for etcd's clients; 0 if it is not listed."""
+    etcd_member_pending: bool
+    """Whether `etcd_members` has yet to list this node with its current name and URLs."""
     other_cluster: str
     """Human-readable text about a seed node that belongs to another cluster."""
     pids: dict[str, int]

@@ -162,7 +162,6 @@ NO_QUORUM = {
 """Predicates on the name of a call and its two responses."""
 COMMANDS = {
     "endpoint status": "Version and sizes",
-    "member update": "Membership",
     "downgrade": "Downgrade",
 }
 """The differences of etcdctl commands, by command prefix."""

@@ -95,13 +95,13 @@ async def test_member_remove_retries_through_election(failures, status):
     call.send(ID=7, end=True)
     responses = {
         "leadership_poll": reply(0, 2, ""),
-        "change_members": reply({"done": True}),
-        "members": reply(()),
+        "change_etcd_members": reply({"done": True}),
+        "status": reply({"feature_level": 4, "state_bytes": 0, "etcd_members": ()}),
     }
     while call.link.requests:
         op, _, on_reply = call.link.requests.pop()
-        failures -= op == "change_members"
-        on_reply(error_reply(NoLeader) if op == "change_members" and failures >= 0 else responses[op])
+        failures -= op == "change_etcd_members"
+        on_reply(error_reply(NoLeader) if op == "change_etcd_members" and failures >= 0 else responses[op])
     call.client.step()
     assert call.client.response(call.stream_id)[2]["grpc-status"] == status
 

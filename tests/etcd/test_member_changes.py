@@ -10,7 +10,7 @@ from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import cluster, messages
 from danube_raft.node.etcd.records import EtcdError, translate_error
-from danube_raft.wire.cluster_operations import ChangeMembersOp, MembersOp
+from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, StatusOp
 from tests.etcd.calls import call
 from tests.etcd.gateway import reported_leader
 from tests.etcd.test_client_isolation import error_reply
@@ -20,7 +20,9 @@ CALLS = {
     "add": (cluster.add_member, {"peerURLs": ["http://h:1"]}),
     "remove": (cluster.remove_member, {"ID": 4}),
     "promote": (cluster.promote_member, {"ID": 4}),
+    "update": (cluster.update_member, {"ID": 4, "peerURLs": ["http://h:1"]}),
 }
+CALLS_BY_LEVEL = [(action, level) for action in CALLS for level in (3, 4) if (action, level) != ("update", 3)]
 ETCDCTL_TIMEOUT_MS = 5_000
 
 
@@ -45,19 +47,22 @@ def run_change(monkeypatch):
     Returns the error or None, the replies that were used, and the duration in milliseconds.
     """
 
-    def run(action, script, timeout_ms=ETCDCTL_TIMEOUT_MS, members=None):
+    def run(action, script, timeout_ms=ETCDCTL_TIMEOUT_MS, members=None, level=3, **other_fields):
         now_ms, used_replies = 0, []
+        status = reply({"feature_level": level, "state_bytes": 0, "etcd_members": ()})
         monkeypatch.setattr(cluster, "monotonic", lambda: now_ms / 1_000)
         service, fields = CALLS[action]
-        procedure = service(timeout_ms, getattr(messages, f"Member{action.title()}Request")(**fields))
+        procedure = service(timeout_ms, getattr(messages, f"Member{action.title()}Request")(**fields | other_fields))
         try:
             node_request = next(procedure)
             while True:
-                if isinstance(node_request.operation, ChangeMembersOp):
+                if isinstance(node_request.operation, ChangeMembersOp if level == 3 else ChangeEtcdMembersOp):
                     response = script[min(len(used_replies), len(script) - 1)]
                     used_replies.append(response)
-                elif isinstance(node_request.operation, MembersOp):
-                    response = members or reply(())
+                elif isinstance(node_request.operation, StatusOp):
+                    response = (used_replies and members) or status
+                elif node_request.consistency:
+                    response = reply()
                 else:
                     response = reply(1, 2, "")
                     now_ms += node_request.operation.wait_ms
@@ -96,18 +101,24 @@ def test_member_change_that_cannot_start_fails_before_client_timeout(run_change,
     assert duration_ms < (timeout_ms or ETCDCTL_TIMEOUT_MS)
 
 
-@pytest.mark.parametrize("action", CALLS)
-def test_failed_member_list_after_member_change_reports_unknown_outcome(run_change, action):
-    assert is_outcome_unknown(run_change(action, [DONE], members=error_reply(errors.NoLeader))[0])
+@pytest.mark.parametrize(("action", "urls"), [("update", ["http://h:1"]), ("add", ["http://h:1", "http://h:2"])])
+def test_change_that_needs_the_table_is_rejected_below_level_4(run_change, action, urls):
+    error, used_replies, _ = run_change(action, [DONE], peerURLs=urls)
+    assert (error.status, "needs feature level 4" in error.text, used_replies) == (Status.FAILED_PRECONDITION, True, [])
 
 
-@pytest.mark.parametrize("action", CALLS)
-def test_member_change_error_says_outcome_unknown_iff_it_may_have_started(run_change, action):
-    no_effect_replies = [*REJECTIONS, *{"add": [NO_RESPONSE], "remove": [], "promote": [LAGGING]}[action]]
+@pytest.mark.parametrize(("action", "level"), CALLS_BY_LEVEL)
+def test_failed_member_list_after_member_change_reports_unknown_outcome(run_change, action, level):
+    assert is_outcome_unknown(run_change(action, [DONE], members=error_reply(errors.NoLeader), level=level)[0])
+
+
+@pytest.mark.parametrize(("action", "level"), CALLS_BY_LEVEL)
+def test_member_change_error_says_outcome_unknown_iff_it_may_have_started(run_change, action, level):
+    no_effect_replies = [*REJECTIONS, *{"add": [NO_RESPONSE] * (level == 3), "promote": [LAGGING]}.get(action, [])]
     rng, outcomes = random.Random(action), set()
     for _ in range(200):
         script = rng.choices([*no_effect_replies, *no_effect_replies, STARTED, UNCERTAIN, DONE], k=rng.randrange(1, 5))
-        error, used_replies, duration_ms = run_change(action, script)
+        error, used_replies, duration_ms = run_change(action, script, level=level)
         assert duration_ms < ETCDCTL_TIMEOUT_MS
         assert (error is None) == (used_replies[-1] is DONE)
         if error is not None:
@@ -134,6 +145,11 @@ def test_node_is_added_promoted_and_removed_while_leader_via_etcd_api(tmp_path):
             until(lambda: new_node.count_in_log("members add"), "the new node to find the cluster", START_S)
             request = {"peerURLs": [f"http://{new_node.raft_endpoint}"], "isLearner": True}
             member = int(retry_until_known(address, "Cluster/MemberAdd", request)["member"]["ID"])
+            until(
+                lambda: all("name" in each for each in call(address, "Cluster/MemberList", {})["members"]),
+                "the join",
+                START_S,
+            )
             members = retry_until_known(address, "Cluster/MemberPromote", {"ID": member})["members"]
             assert [each.get("isLearner") for each in members] == [None, None]
             retry_until_known(address, "Maintenance/MoveLeader", {"targetID": member})

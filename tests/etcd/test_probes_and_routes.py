@@ -238,7 +238,7 @@ def test_unavailable_metrics_return_503():
     ("path", "text"),
     [
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ".proto files"),
-        ("/etcdserverpb.Cluster/MemberUpdate", "raft_advertise"),
+        ("/etcdserverpb.Maintenance/Downgrade", "feature levels"),
         ("/etcdserverpb.KV/Other", "unknown method Other for service etcdserverpb.KV"),
         ("/other.Service/" + "é" * 5_000, "unknown service other.Service"),
     ],
@@ -263,8 +263,10 @@ def test_unsupported_route_returns_501_with_reason(address):
 def test_invalid_member_add_fails_with_reason(address):
     absent_url = f"http://127.0.0.1:{free_ports(1)[0]}"
     for urls, text in (
-        ([absent_url], "start the node first"),
-        ([absent_url, absent_url], "one peer URL"),
+        ([absent_url, f"{absent_url}/path"], "given member URLs are invalid"),
+        (["http://0.0.0.0:1"], "given member URLs are invalid"),
+        (["unix://host:1"], "given member URLs are invalid"),
+        ([absent_url] * 1_000, "given member URLs are invalid"),
         (["http://["], "given member URLs are invalid"),
         ([], "given member URLs are invalid"),
     ):

@@ -22,7 +22,7 @@ ETCD_KINDS = ("calls", "frames", "gateway")
 FUZZ_PREFIX = b"/fuzz"
 FIRST_FUZZ_LEASE = 1 << 50
 """The lowest lease ID that the fuzzer grants and revokes."""
-DISRUPTIVE_METHODS = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Alarm")
+DISRUPTIVE_METHODS = ("Compact", "MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "MoveLeader", "Alarm")
 READ_ONLY_METHODS = (
     "Range",
     "RangeStream",

@@ -39,6 +39,7 @@ EXPECTED_ERRORS = {
     "compact": FutureRevision,
     "user_key_add": InvalidArgument,  # there is no such user
     "change_members": MemberNotFound,
+    "change_etcd_members": MemberNotFound,
 }
 """The errors with which a new node rejects some of the recorded requests."""
 

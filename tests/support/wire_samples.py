@@ -117,6 +117,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "members": ((), ()),
     "member_history": ((), ()),
     "change_members": (("remove", "a:1"), ("remove", "a:1", False, "", False)),
+    "change_etcd_members": (("remove", 2**64 - 1), ("remove", 2**64 - 1, (), False, False)),
     "digest_reports": ((7,), (7,)),
     "snapshot_take": ((7,), (7,)),
     "snapshot_chunk": ((7, 2, 1_048_576, 65_536), (7, 2, 1_048_576, 65_536)),

@@ -2,9 +2,9 @@
 
 - A leaderless node probes every known address, of members and seeds, for the node's identity and the member list. It
   thereby finds members that have moved and learns what changed while it was offline. Every node replies immediately.
-- A node that is not yet a member, or whose address has changed, sends Join to all known members until the
-  configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over its
-  links, which authenticate its node key. Any other node sends it as a probe, because the members do not have its key.
+- A node that is not yet a member, or whose address, name or URLs have changed, sends Join to all known members until
+  the configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over
+  its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
 - A removed node learns of its removal from its own log or from another node, and exits.
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
@@ -21,16 +21,27 @@ import logging
 from typing import Any
 
 from danube_raft.config import NEVER, Config, is_address
+from danube_raft.config.peer_urls import configured_etcd_member, find_reservation, peer_url_addresses
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import Boot, reply_to_prepare_init
+from danube_raft.node.consensus import etcd_members
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.handler import PEERS, SUPERVISOR, Envelope
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
-from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration, unpack_configuration
+from danube_raft.wire.entry import (
+    LEARNER,
+    VOTER,
+    Configuration,
+    FoundingRecord,
+    Member,
+    pack_configuration,
+    unpack_configuration,
+)
 from danube_raft.wire.local import KeyRecipients
+from danube_raft.wire.status import ConsensusStatus
 
 PROBE_INTERVAL_MS = 1_000
 SEED_PROBE_INTERVAL_MS = 5_000
@@ -41,6 +52,11 @@ REJOIN_HINT = (
 )
 
 log = logging.getLogger("danube_raft.members")
+
+
+def _has_joined_by_reservation(founding_record: FoundingRecord, node_id: int) -> bool:
+    configuration = unpack_configuration(founding_record.configuration)
+    return bool(configuration.reservations) and configuration.member(node_id) is None
 
 
 class Discovery:
@@ -54,6 +70,7 @@ class Discovery:
         self._prober = prober
         self._outbox = outbox
         member_kind = LEARNER if boot.founding is not None and boot.founding.learner else VOTER
+        own_row = configured_etcd_member(self._config, self._identity.node_id)
         self._join_message = peer.Join(
             member_kind,
             self._config.raft_address,
@@ -61,7 +78,12 @@ class Discovery:
             boot.replaces,
             self._identity.key,
             FEATURE_LEVEL,
+            own_row.name,
+            own_row.peer_urls,
+            own_row.client_urls,
+            boot.founding is not None and _has_joined_by_reservation(boot.founding, self._identity.node_id),
         )
+        self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._config.raft_address)
         self._next_probe_at = self._next_join_due_at = 0
         self._key_recipients: set[str] | None = None
@@ -87,7 +109,7 @@ class Discovery:
     def next_timer(self) -> int:
         return min(self._next_probe_at, self._next_join_due_at)
 
-    def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
+    def tick(self, core: Core, feature_level: int, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
 
         Raises RemovedFromCluster, RaftStateLost or ConfigInvalid.
@@ -104,11 +126,14 @@ class Discovery:
             self._report_key_recipients(core, now)
         # An uncommitted configuration may be lost, and this node's membership with it.
         newest_configuration = self._newest_configuration(core)
-        own_member = (newest_configuration if newest_configuration.members else self._nodes.configuration).member(
-            self._identity.node_id
-        )
+        configuration = newest_configuration if newest_configuration.members else self._nodes.configuration
+        own_member = configuration.member(self._identity.node_id)
         own_addresses = (self._join_message.raft_addr, self._join_message.client_addr)
-        if own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses:
+        if (
+            own_member is not None
+            and (own_member.raft_addr, own_member.client_addr) == own_addresses
+            and not self._should_publish(configuration, own_member, feature_level)
+        ):
             self._next_join_due_at = NEVER
             return []
         if now < self._next_join_due_at < NEVER:
@@ -123,6 +148,32 @@ class Discovery:
         for node_id, address in self._nodes.addresses.items():
             self._prober.send(address, node_id, self._join_message)
         return []
+
+    def _should_publish(self, configuration: Configuration, own_member: Member, feature_level: int) -> bool:
+        """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
+        return (
+            not self._boot.read_only
+            and etcd_members.can_store_rows(configuration, feature_level)
+            and etcd_members.rows_after_publication(configuration, own_member, self._join_message)
+            != configuration.etcd_members
+        )
+
+    def report_etcd_members(self, core: Core, feature_level: int) -> ConsensusStatus:
+        """Report the committed table, or the newest table while no entry is known to be committed."""
+        index, configuration = core.committed_configuration
+        configuration = configuration if index else core.configuration
+        members, node_id = etcd_members.list_members(configuration), self._identity.node_id
+        own_member = configuration.member(node_id)
+        # A node that has yet to join is going to take the member ID that is listed with its address.
+        own_rows = [row for row in members if row["node_id"] == node_id] or [
+            row for row in members if self._config.raft_address.lower() in peer_url_addresses(row["peer_urls"])
+        ]
+        return {
+            "etcd_members": members,
+            "etcd_cluster_id": configuration.etcd_cluster_id or self._identity.cluster_id,
+            "etcd_member_id": own_rows[0]["member_id"] if own_rows else 0,
+            "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member, feature_level),
+        }
 
     def _send_probes(self, core: Core, now: int) -> None:
         known_addresses = set(self._nodes.addresses.values())
@@ -145,11 +196,12 @@ class Discovery:
                 self._prober.probe(address)
 
     def _report_key_recipients(self, core: Core, now: int) -> None:
-        """Name the silent members and added addresses. A seed that is neither must not receive the cluster key."""
+        """Name the silent members and the added or reserved addresses. No other seed may receive the cluster key."""
         addresses: set[str] = set()
         # Followers exchange no messages, so they would all appear silent to each other.
         if core.leader_id in (0, self._identity.node_id):
             addresses = self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now)
+            addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
         if addresses != self._key_recipients:
             self._key_recipients = addresses
             self._outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
@@ -163,8 +215,16 @@ class Discovery:
                 self._nodes.record_remote_configuration(
                     info.configuration_index, unpack_configuration(info.configuration), address
                 )
+                self._warn_if_reservation_is_missing(core)
             self._nodes.record_probe_responder(info.node_id, address)
             self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
+        elif info.initialised and find_reservation(core.configuration, address):
+            log.warning(
+                "the node at the reserved address %s belongs to another cluster (%d): it joins only after a restart "
+                "with an empty data directory",
+                address,
+                info.cluster_id,
+            )
         elif info.initialised:
             seed_cluster_status = (
                 info.cluster_id,
@@ -173,6 +233,21 @@ class Discovery:
             if self._other_cluster_seeds.get(address) != seed_cluster_status:
                 self._other_cluster_seeds[address] = seed_cluster_status
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+
+    def _warn_if_reservation_is_missing(self, core: Core) -> None:
+        configuration, address = self._newest_configuration(core), self._config.raft_address
+        last_change = next(
+            (change for change in reversed(configuration.history) if change.raft_addr == address.lower()), None
+        )
+        is_missing = (
+            self._join_message.needs_reservation
+            and last_change is not None
+            and not last_change.node_id
+            and find_reservation(configuration, address) is None
+        )
+        if is_missing and not self._has_reported_missing_reservation:
+            log.warning("%s cannot join, because its reservation was removed: run `etcdctl member add` again", address)
+        self._has_reported_missing_reservation = is_missing
 
     def _was_address_removed(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""

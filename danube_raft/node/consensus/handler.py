@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import NEVER
+from danube_raft.config.peer_urls import configured_etcd_member
 from danube_raft.errors import RaftStateLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.consensus.data_losses import DataLosses
@@ -236,7 +237,7 @@ class Consensus(Handler):
         if core.commit_index > self._commit_index_sent_to_log and not core.passive:
             self._commit_index_sent_to_log = core.commit_index
             self.outbox.append((LOG, local.CommitIndex(core.commit_index)))
-        for receiver, join_message in self._discovery.tick(core, now):
+        for receiver, join_message in self._discovery.tick(core, self._member_changes.feature_level, now):
             if receiver == self._identity.node_id:
                 self._member_changes.on_join(core, receiver, self._identity.boot_epoch, join_message, now)
             else:
@@ -317,7 +318,9 @@ class Consensus(Handler):
             own_member = Member(
                 node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key
             )
-            core.bootstrap(Configuration((own_member,)), self._wall_clock_ms(), now)
+            own_row = configured_etcd_member(self._config, node_id)
+            configuration = Configuration((own_member,), etcd_members=(own_row,) if own_row.has_attributes else ())
+            core.bootstrap(configuration, self._wall_clock_ms(), now)
         elif founding_record.initialiser == node_id:
             core.bootstrap(unpack_configuration(founding_record.configuration), founding_record.wall_ms, now)
 
@@ -327,7 +330,8 @@ class Consensus(Handler):
         self._forwarding.on_kv_message(self._core, message, now)
 
     def _on_entries_applied(self, message: local.Applied, now: int) -> None:
-        self._member_changes.feature_level = message.feature_level
+        if self._member_changes.feature_level != message.feature_level:
+            self._member_changes.feature_level, self._housekeeping_due_at = message.feature_level, now
         if self._is_kv_state_loaded:
             self._require_raft_core().on_applied(message.index)
             return
@@ -460,6 +464,7 @@ class Consensus(Handler):
             "missing": "" if is_following_leader else self._known_nodes.describe_silent_members(now),
             "lost": "" if is_following_leader else self._known_nodes.describe_data_loss(),
             "members": self._known_nodes.member_statuses(core, now),
+            **self._discovery.report_etcd_members(core, self._member_changes.feature_level),
             "other_cluster": self._discovery.other_cluster,
             "pids": dict(self._pids),
             "counters": counters,

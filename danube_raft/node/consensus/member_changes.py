@@ -6,7 +6,7 @@
 - A joining node replaces the member that had its address or one of its earlier IDs. That member must be silent: two
   nodes with one address, or with copies of one data directory, are a mistake that only an operator can resolve.
 - With a cluster key, an admin must add each new node, because every former member still has that key. Only the node at
-  a member's address may replace that member automatically.
+  a member's address may replace that member automatically. A reservation (`etcd_members.py`) counts as such an add.
 - A node whose version does not support the cluster's feature level never becomes a member. It exits at the first entry
   that it cannot apply.
 - Requests are idempotent and are repeated until they complete, so a new leader needs no record of them.
@@ -21,14 +21,23 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from danube_raft.config import NEVER, Config, are_member_addresses, is_address
+from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
+from danube_raft.node.consensus import etcd_members
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
-from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Member, MemberChangeRecord
+from danube_raft.wire.entry import (
+    ETCD_MEMBERS_FEATURE_LEVEL,
+    LEARNER,
+    MAX_MEMBER_HISTORY,
+    VOTER,
+    Member,
+    MemberChangeRecord,
+)
 
 JOINING_NODES_MAX = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
@@ -39,6 +48,7 @@ CATCH_UP_CHECK_INTERVAL_MS = 50
 ADDRESS_CONFLICT_GRACE_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
 
+CHANGE_IN_PROGRESS_MESSAGE = "another membership change is in progress; try again when it has finished"
 LEADER_NOT_READY_MESSAGE = (
     "the change was not started: the new leader is waiting for responses from members; retry shortly"
 )
@@ -50,14 +60,16 @@ log = logging.getLogger("danube_raft.members")
 class JoiningNode:
     """A node that is catching up with the leader before it becomes a member."""
 
-    def __init__(self, member: Member, replaced_node_ids: tuple[int, ...], target_index: int, now: int) -> None:
+    def __init__(
+        self, member: Member, join: peer.Join, replaced_node_ids: tuple[int, ...], target_index: int, now: int
+    ) -> None:
         self.member = member
+        self.join = join
+        """The node's latest Join."""
         self.replaced_node_ids = replaced_node_ids
         self.last_join_at = self._catch_up_round_started_at = now
         self._catch_up_target_index = target_index
         self.first_join_at = now
-        self.feature_level = 1
-        """The highest feature level that the node's version supports."""
         self.blocked_reason = ""
 
     def is_caught_up(self, match_index: int, last_index: int, max_round_ms: int, now: int) -> bool:
@@ -117,21 +129,21 @@ class MemberChanges:
                 # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
                 self._send(sender, peer.LaterBoot(boot_epoch + 1))
                 return
-        if core.role != "leader" or join.kind not in (VOTER, LEARNER):
+        if core.role != "leader" or join.kind not in (VOTER, LEARNER) or not etcd_members.has_valid_attributes(join):
             return
         member = Member(sender, join.kind, join.raft_addr, join.client_addr, join.key)
         if existing_member is not None:
-            self._change_address(
-                core, existing_member, member._replace(kind=existing_member.kind, key=existing_member.key), now
-            )
+            self._update_member(core, existing_member, join, now)
             return
         if not is_address(self._config.raft_address):
             return  # the node could not connect to this leader
         if was_removed(sender, core.configuration):
             return  # a removed ID never rejoins; the node will learn of its removal
+        if not self._has_consent(core, sender, join):
+            return
         replaced_node_ids = join.replaces
         if self._has_cluster_key:
-            if not self._can_join(core, member, now):
+            if not self._responds_at_own_address(member, now):
                 return
             replaced_node_ids = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
         node = self.joining_nodes.get(sender)
@@ -139,25 +151,29 @@ class MemberChanges:
             return  # the node will retry
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
-            node = self.joining_nodes[sender] = JoiningNode(member, replaced_node_ids, core.last_index, now)
+            node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.last_index, now)
             self._connect_joining_nodes()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `tick` has seen the change.
         core.set_joining(sender, now)
-        node.last_join_at, node.feature_level = now, join.feature_level
+        node.last_join_at, node.join = now, join
         self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
 
-    def _can_join(self, core: Core, new_member: Member, now: int) -> bool:
-        """Whether a node that has authenticated with only the cluster key may become a member.
+    def _has_consent(self, core: Core, node_id: int, join: peer.Join) -> bool:
+        """Whether an admin has added the node, it has a member's address, or it needs no consent."""
+        return (
+            not (self._has_cluster_key or join.needs_reservation)
+            or node_id in self.invited_addresses
+            or join.raft_addr in [member.raft_addr for member in core.configuration.members]
+            or find_reservation(core.configuration, join.raft_addr) is not None
+        )
 
-        An admin must have added it, or it must have a member's address. It must also be the node that responds at that
-        address. The leader probes no other addresses, because any holder of the cluster key could otherwise keep it
-        busy with made-up ones.
+    def _responds_at_own_address(self, new_member: Member, now: int) -> bool:
+        """Whether a node that has authenticated with only the cluster key is the node at the address that it claims.
+
+        The leader probes only for nodes that have consent, because any holder of the cluster key could otherwise keep
+        it busy with made-up addresses.
         """
-        if new_member.node_id not in self.invited_addresses and new_member.raft_addr not in [
-            member.raft_addr for member in core.configuration.members
-        ]:
-            return False
         probe_result = self._prober.poll(new_member.raft_addr, now)
         responder = None if probe_result is None else probe_result.info
         return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
@@ -167,9 +183,11 @@ class MemberChanges:
         if now < self._catch_up_check_at:
             return
         self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
+        required_level = max(self.feature_level, ETCD_MEMBERS_FEATURE_LEVEL if core.configuration.etcd_members else 1)
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.has_member(node_id)
-            if core.role != "leader" or is_member or now - node.last_join_at > JOIN_TIMEOUT_MS:
+            is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)
+            if core.role != "leader" or is_member or is_cancelled:
                 del self.joining_nodes[node_id]
                 if not is_member:
                     core.set_joining(node_id, now, is_joining=False)
@@ -181,11 +199,11 @@ class MemberChanges:
                         "two nodes share an address or run on copies of one data directory; stop one of them, "
                         "or correct raft_advertise and client_advertise",
                     )
-            elif node.feature_level < self.feature_level:
+            elif node.join.feature_level < required_level:
                 self._record_blocked_reason(
                     node,
-                    f"its version supports feature level {node.feature_level}, "
-                    f"but the cluster is at level {self.feature_level}: install the version that the other nodes run",
+                    f"its version supports feature level {node.join.feature_level}, "
+                    f"but the cluster is at level {required_level}: install the version that the other nodes run",
                 )
             elif node.is_caught_up(
                 core.match_indexes.get(node_id, 0), core.last_index, self._config.election_min_ms, now
@@ -215,6 +233,11 @@ class MemberChanges:
             if core.is_awaiting_first_acks(now):
                 return  # followers send each other nothing, so every member may seem silent to a new leader
             new_member = new_member._replace(kind=replaced_members[0].kind)
+        elif reservation := find_reservation(core.configuration, new_member.raft_addr):
+            new_member = new_member._replace(kind=LEARNER if reservation.joins_as_learner else VOTER)
+        rows = None
+        if etcd_members.can_store_rows(core.configuration, self.feature_level):
+            rows = etcd_members.rows_after_join(core.configuration, new_member.node_id, node.join, replaced_members)
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
         change_records = [
@@ -223,7 +246,7 @@ class MemberChanges:
         ]
         change_records.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
         try:
-            self.start_change(core, (*members, new_member), change_records, force=False, now=now)
+            self.start_change(core, (*members, new_member), change_records, force=False, now=now, rows=rows)
         except (MembersChanging, NoLeader):
             return
         except Rejected as error:
@@ -234,15 +257,21 @@ class MemberChanges:
             node.blocked_reason = reason
             log.warning("%s (node %d) cannot join: %s", node.member.raft_addr, node.member.node_id, reason)
 
-    def _change_address(self, core: Core, old_member: Member, new_member: Member, now: int) -> None:
-        if old_member == new_member or core.is_changing_membership:
+    def _update_member(self, core: Core, old_member: Member, join: peer.Join, now: int) -> None:
+        """Store the addresses, the name and the URLs that a member has reported."""
+        configuration = core.configuration
+        new_member = old_member._replace(raft_addr=join.raft_addr, client_addr=join.client_addr)
+        rows = configuration.etcd_members
+        if etcd_members.can_store_rows(configuration, self.feature_level):
+            rows = etcd_members.rows_after_publication(configuration, old_member, join)
+        if (new_member, rows) == (old_member, configuration.etcd_members) or core.is_changing_membership:
             return
-        members = tuple([new_member if member == old_member else member for member in core.configuration.members])
-        change = MemberChangeRecord(
+        members = tuple([new_member if member == old_member else member for member in configuration.members])
+        move = MemberChangeRecord(
             0, "moved", new_member.node_id, new_member.raft_addr, f"it was {old_member.raft_addr}"
         )
         with suppress(MembersChanging, NoLeader):  # the node will retry
-            self.start_change(core, members, [change], force=True, now=now)
+            self.start_change(core, members, [] if new_member == old_member else [move], force=True, now=now, rows=rows)
 
     # ---------------------------------------------------------------- the change itself
 
@@ -254,14 +283,24 @@ class MemberChanges:
         *,
         force: bool,
         now: int,
+        rows: etcd_members.Rows | None = None,
     ) -> None:
-        """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
+        """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason.
+
+        `rows` replaces the table of etcd's members. In either case, the rows of former members are dropped.
+        """
         if not force:
             self._check_quorum_reachable(core, members, now)
         wall_ms = self._wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
         membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
-        target = core.configuration._replace(members=members, outgoing=(), history=membership_history)
+        node_ids = {0, *[member.node_id for member in members]}
+        rows = tuple(
+            row for row in (core.configuration.etcd_members if rows is None else rows) if row.node_id in node_ids
+        )
+        target = core.configuration._replace(
+            members=members, outgoing=(), history=membership_history, etcd_members=rows
+        )
         rejection = core.change_membership(target, wall_ms, now)
         if rejection is not None:
             raise _rejection_error(rejection)
@@ -305,7 +344,7 @@ def _rejection_error(rejection: Rejection) -> DanubeRaftError:
     if rejection.reason == "no-voters":
         return Rejected("the last voter cannot be removed or demoted: add another voter or promote a learner first")
     if rejection.reason == "changing":
-        return MembersChanging("another membership change is in progress; try again when it has finished")
+        return MembersChanging(CHANGE_IN_PROGRESS_MESSAGE)
     if rejection.reason == "not-ready":
         return NoLeader(LEADER_NOT_READY_MESSAGE)
     if rejection.reason == TRANSFERRING:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from danube_raft.config import Config, is_address
+from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import (
     DanubeRaftError,
     InvalidArgument,
@@ -23,6 +24,13 @@ from danube_raft.errors import (
     Rejected,
 )
 from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.etcd_member_requests import (
+    WAITING_FOR_CATCH_UP_MESSAGE,
+    WAITING_FOR_COMMIT_MESSAGE,
+    EtcdMemberRequests,
+    build_progress,
+    check_leader_is_connectable,
+)
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.member_changes import LEADER_LEAVING_MESSAGE, LEADER_NOT_READY_MESSAGE, MemberChanges
 from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber, ProbeResult
@@ -30,7 +38,13 @@ from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
-from danube_raft.wire.cluster_operations import ChangeMembersOp, MemberHistoryOp, MembersOp, MembersResult
+from danube_raft.wire.cluster_operations import (
+    ChangeEtcdMembersOp,
+    ChangeMembersOp,
+    MemberHistoryOp,
+    MembersOp,
+    MembersResult,
+)
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import (
@@ -45,7 +59,6 @@ from danube_raft.wire.entry import (
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
 
-WAITING_FOR_COMMIT_MESSAGE = "waiting for the change to be committed"
 WAITING_FOR_JOIN_MESSAGE = "waiting for it to join"
 NOT_A_MEMBER_MESSAGE = "{node} is not a member; `danube-raft members` lists the members"
 
@@ -61,11 +74,14 @@ class MemberRequests:
     _member_changes: MemberChanges
     _snapshot_coordinator: SnapshotCoordinator
 
+    def __post_init__(self) -> None:
+        self._etcd_member_requests = EtcdMemberRequests(self._config, self._nodes, self._prober, self._member_changes)
+
     def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
         try:
             op = _parse_request(request)
-            if isinstance(op, ChangeMembersOp):
+            if isinstance(op, ChangeMembersOp | ChangeEtcdMembersOp):
                 return 0, self._serve_membership_change(core, op, now)
             if isinstance(op, MembersOp):
                 members = self._nodes.member_statuses(core, now)
@@ -76,9 +92,16 @@ class MemberRequests:
         _, committed_configuration = core.committed_configuration
         return 0, committed_configuration.history
 
-    def _serve_membership_change(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
+    def _serve_membership_change(
+        self, core: Core, op: ChangeMembersOp | ChangeEtcdMembersOp, now: int
+    ) -> MemberChangeProgress:
         if core.role != "leader":
             raise NoLeader("no leader is known; try again shortly")
+        if isinstance(op, ChangeEtcdMembersOp):
+            outcome = self._etcd_member_requests.serve(core, op, now)
+            if not isinstance(outcome, ChangeMembersOp):
+                return outcome
+            op = outcome
         if op.action == "add":
             return self._add_member(core, op.node, op.replace, as_learner=op.learner, force=op.force, now=now)
         if op.action == "transfer":
@@ -93,6 +116,8 @@ class MemberRequests:
         """Remove, promote or demote a member."""
         member = self._find_member(core, node)
         if member is None:
+            if action == "remove" and (reservation := find_reservation(core.configuration, node)):
+                return self._etcd_member_requests.remove_reservation(core, reservation, now)
             removal_record = next(
                 (
                     change
@@ -102,7 +127,7 @@ class MemberRequests:
                 None,
             )
             if action == "remove" and removal_record is not None:
-                return _build_response(
+                return build_progress(
                     removal_record.node_id,
                     removal_record.raft_addr,
                     WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else "",
@@ -110,12 +135,12 @@ class MemberRequests:
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
         target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_member_kind:
-            return _build_response(
+            return build_progress(
                 member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
             )
         lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
         if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
-            return _build_response(member.node_id, member.raft_addr, "waiting for it to catch up", lag_entries)
+            return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_member_kind is not None:
             new_members.append(member._replace(kind=target_member_kind))
@@ -123,7 +148,7 @@ class MemberRequests:
             0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, "by an operator"
         )
         self._member_changes.start_change(core, tuple(new_members), [change], force=force, now=now)
-        return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+        return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
 
     def _transfer_leadership(self, core: Core, node: str, now: int) -> MemberChangeProgress:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
@@ -132,7 +157,7 @@ class MemberRequests:
             if member is None:
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
             if member.node_id == self._identity.node_id:
-                return _build_response(member.node_id, member.raft_addr, "")
+                return build_progress(member.node_id, member.raft_addr, "")
         rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._identity.node_id not in core.configuration.voters:
@@ -148,7 +173,7 @@ class MemberRequests:
             raise Rejected(
                 f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
-        return _build_response(
+        return build_progress(
             core.transfer_target, self._nodes.addresses.get(core.transfer_target, ""), "waiting for it to become leader"
         )
 
@@ -169,17 +194,13 @@ class MemberRequests:
             node_id = node.member.node_id
             lag_entries = core.last_index - core.match_indexes.get(node_id, 0)
             wait_reason = node.blocked_reason or "catching up"
-            response = _build_response(node_id, node.member.raft_addr, wait_reason, lag_entries)
+            response = build_progress(node_id, node.member.raft_addr, wait_reason, lag_entries)
             return response | {"bytes": self._snapshot_coordinator.bytes_left_to_send(node_id)}
         if not is_address(address):
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
-        if not is_address(self._config.raft_address):
-            raise Rejected(
-                f"this node advertises {self._config.raft_address}, to which a new member cannot connect: restart it "
-                "with its host and a fixed port as its advertised peer address, then add the member"
-            )
+        check_leader_is_connectable(self._config)
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._config.raft_address, None)
         replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
@@ -197,14 +218,14 @@ class MemberRequests:
             configuration = pack_configuration(Configuration(core.configuration.members))
             invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._prober.send(address, new_node_info.node_id, invitation)
-        return _build_response(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
+        return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
     def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
         for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
             if invited_address == address and not was_removed(node_id, core.configuration):
-                return _build_response(node_id, address, WAITING_FOR_JOIN_MESSAGE)
-        return _build_response(
+                return build_progress(node_id, address, WAITING_FOR_JOIN_MESSAGE)
+        return build_progress(
             0,
             address,
             "waiting for it to respond; it must be running with this Raft address, "
@@ -229,12 +250,12 @@ class MemberRequests:
                 "which is already a member"
             )
         if core.is_changing_membership:
-            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+            return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
         if member_to_replace and self._find_member(core, member_to_replace) is not None:
             return self._change_member(core, "remove", member_to_replace, force=force, now=now) | {"done": False}
         if member.kind == LEARNER and not as_learner:
             return self._change_member(core, "promote", address, force=force, now=now)
-        return _build_response(member.node_id, member.raft_addr, "") | {"kind": member.kind}
+        return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
     def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
         """The node at `address`, if it can be added."""
@@ -267,7 +288,7 @@ class MemberRequests:
 def _parse_request(request: WireArray) -> Operation[Any]:
     """Validate a request, possibly from another version, and return its operation. Raises InvalidArgument."""
     name, *supplied_values = request
-    if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp)]:
+    if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp, ChangeEtcdMembersOp)]:
         raise InvalidArgument("the leader does not support this request; it may be running an older version")
     operation_declaration = OPERATIONS[name]
     op = operation_declaration.parse(tuple(supplied_values[: len(operation_declaration.arguments)]))
@@ -281,17 +302,3 @@ _PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "
 
 def _has_id_or_address(member: Member, text: str) -> bool:
     return text != "" and text in (member.raft_addr, member.client_addr, str(member.node_id))
-
-
-def _build_response(
-    node_id: int, address: str, wait_reason: str, lag_entries: int | None = None
-) -> MemberChangeProgress:
-    """Build the reply to a request. The request is done if `wait_reason` is empty."""
-    return {
-        "node_id": node_id,
-        "raft_addr": address,
-        "done": not wait_reason,
-        "waiting": wait_reason,
-        "entries": lag_entries,
-        "bytes": None,
-    }

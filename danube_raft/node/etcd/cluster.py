@@ -1,4 +1,6 @@
-"""The Cluster service. A member's ID is its node ID, and its name is its Raft address.
+"""The Cluster service. `node/consensus/etcd_members.py` describes the members that it lists and changes.
+
+Below `ETCD_MEMBERS_FEATURE_LEVEL`, a member's ID is its node ID, and only a node that is already running can be added.
 
 A membership change takes several requests to the leader, and continues without this call once it has started. From then
 on, every error says that the outcome is unknown. Any other error means that the call has changed nothing.
@@ -6,22 +8,43 @@ on, every error says that the outcome is unknown. Any other error means that the
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
 from typing import Any
-from urllib.parse import urlsplit
 
-from danube_raft.errors import MemberExists, MemberNotFound, NoLeader, Uncertain
+from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
+from danube_raft.errors import MemberExists, MemberNotFound, MembersChanging, NoLeader, Uncertain
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.maintenance import read_status_as_admin
 from danube_raft.node.etcd.records import EtcdError, server_error, with_header
-from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure, serve_unary
+from danube_raft.node.etcd.service import (
+    NODE_REQUEST_TIMEOUT_MS,
+    Client,
+    NodeRequest,
+    Procedure,
+    parse_status,
+    serve_unary,
+)
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
-from danube_raft.wire.cluster_operations import ChangeMembersOp, LeadershipPollOp, MembersOp
+from danube_raft.wire.cluster_operations import (
+    INVALID_MEMBER_URLS,
+    NOT_A_LEARNER,
+    TOO_MANY_LEARNERS,
+    TOO_MANY_RESERVATIONS,
+    ChangeEtcdMembersOp,
+    ChangeMembersOp,
+    LeadershipPollOp,
+    StatusOp,
+)
+from danube_raft.wire.entry import ETCD_MEMBERS_FEATURE_LEVEL, EtcdMember
+from danube_raft.wire.feature_levels import feature_level_error
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress
 
+MAX_MEMBER_ID = (1 << 64) - 1
 MAX_LEADER_REQUEST_ATTEMPTS = 30
 RETRY_DELAY_MS = 100
 """With `MAX_LEADER_REQUEST_ATTEMPTS`, this covers an election."""
@@ -54,32 +77,36 @@ def _query_leader(node_request: NodeRequest) -> Procedure:
     return (yield node_request)
 
 
-def _fill_member_list(response: Any, reply: WireReply) -> Any:
-    """Add all members to a response. As in etcd, its header has no revision."""
-    for member in MembersOp.read_result(reply[REPLY_RESULT:]).members:
-        response.members.add(
-            ID=member["node_id"],
-            name=member["raft_addr"],
-            peerURLs=[f"http://{member['raft_addr']}"],
-            clientURLs=[member["etcd_url"]] if member.get("etcd_url") else [],
-            isLearner=member["kind"] == "learner",
-        )
+def _fill_member_list(response: Any, reply: WireReply, except_member_id: int = 0) -> Any:
+    """Add the members in a status reply to a response. As in etcd, its header has no revision."""
+    status = parse_status(reply)
+    if "etcd_members" not in status:
+        raise server_error(Status.UNAVAILABLE, "the node is still reading its log")
+    for member in status["etcd_members"]:
+        if member["member_id"] != except_member_id:
+            response.members.add(
+                ID=member["member_id"],
+                name=member["name"],
+                peerURLs=member["peer_urls"],
+                clientURLs=member["client_urls"],
+                isLearner=member["is_learner"],
+            )
     with_header(response, reply).header.revision = 0
     return response
 
 
 def list_members(request: Any) -> Procedure:
-    """Serve MemberList. Only a linearizable request needs a quorum."""
+    """Serve MemberList."""
     if request.linearizable:
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-    return _fill_member_list(messages.MemberListResponse(), (yield from _query_leader(NodeRequest(MembersOp()))))
+    return _fill_member_list(messages.MemberListResponse(), (yield from read_status_as_admin()))
 
 
 class _MemberChange:
     """One call that changes the membership or the leader. `timeout_ms` is the client's timeout, or 0."""
 
-    def __init__(self, action: str, member: str, timeout_ms: int, learner: bool = False) -> None:
-        self._action, self._member, self._is_learner = action, member, learner
+    def __init__(self, change: ChangeEtcdMembersOp, timeout_ms: int) -> None:
+        self._change = change
         self._started_at = monotonic()
         timeout_s = timeout_ms / 1_000
         self._time_limit_s = (
@@ -87,6 +114,8 @@ class _MemberChange:
             if timeout_ms
             else MEMBER_CHANGE_TIMEOUT_S
         )
+        self._native_change: ChangeMembersOp | None = None
+        """The request to send instead of `_change`, below `ETCD_MEMBERS_FEATURE_LEVEL`."""
         self._first_reply_at: float | None = None
         """`MEMBER_CHANGE_START_TIMEOUT_S` starts at the leader's first reply, because an election may precede it."""
         self._may_have_started = False
@@ -94,25 +123,55 @@ class _MemberChange:
 
     def run(self, response: Any = None) -> Procedure:
         """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
+        change = self._change
+        if parse_status((yield NodeRequest(StatusOp())))["feature_level"] < ETCD_MEMBERS_FEATURE_LEVEL:
+            self._native_change = _to_native_change(change)
         try:
             reply = yield from self._poll_until_done()
             self._may_have_started = True
-            return (
-                reply
-                if response is None
-                else _fill_member_list(response, (yield from _query_leader(NodeRequest(MembersOp()))))
-            )
+            if response is None:
+                return reply
+            if change.action == "remove":
+                # The removed member may be this node, which can then no longer reach a quorum.
+                return _fill_member_list(response, (yield from read_status_as_admin()), change.member_id)
+            return _fill_member_list(response, (yield from self._read_members_after_change(reply)))
         except EtcdError as error:
             # No request can change a member that does not exist.
             if not self._may_have_started or error.code == MemberNotFound.code:
-                raise
+                raise self._translate_rejection(error) from None
+            member = ",".join(change.peer_urls) if change.action == "add" else f"{change.member_id:x}"
             # Go's client would silently retry after DEADLINE_EXCEEDED, and report the result of the retry instead.
             raise server_error(
                 Status.UNAVAILABLE,
-                f"the outcome of the change ({self._action} {self._member}) is unknown: "
+                f"the outcome of the change ({change.action} {member}) is unknown: "
                 f"{error.text.removeprefix('etcdserver: ')}. It may be complete or may still complete; list the "
-                "members, or repeat the request to keep waiting",
+                "members, and repeat the request if they do not show it",
             ) from None
+
+    def _translate_rejection(self, error: EtcdError) -> EtcdError:
+        text = error.text.removeprefix("etcdserver: ")
+        if error.code == MemberExists.code and self._native_change is not None:
+            text = (
+                f"cannot add {self._native_change.node}: the node belongs to another cluster; restart it with an "
+                "empty data directory"
+            )
+        elif error.code == MemberNotFound.code and self._change.action == "transfer":
+            text = "bad leader transferee"
+        elif text not in (NOT_A_LEARNER, TOO_MANY_LEARNERS, TOO_MANY_RESERVATIONS):
+            return error
+        return server_error(Status.FAILED_PRECONDITION, text)
+
+    def _read_members_after_change(self, leader_reply: WireReply) -> Procedure:
+        """Read the members. If the node of a new member is already running, wait for it while there is time."""
+        yield from _query_leader(NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE))
+        is_node_running = ChangeMembersOp.read_result(leader_reply[REPLY_RESULT:]).progress.get("node_id")
+        while True:
+            reply = yield from read_status_as_admin()
+            members = parse_status(reply).get("etcd_members", ())
+            reserved_ids = [member["member_id"] for member in members if not member["node_id"]]
+            if not is_node_running or self._change.member_id not in reserved_ids or self._is_out_of_time:
+                return reply
+            yield from _wait_before_retry()
 
     @property
     def _remaining_ms(self) -> int:
@@ -125,14 +184,15 @@ class _MemberChange:
 
     def _poll_until_done(self) -> Procedure:
         """Poll until the change is complete, also during the election that follows the leader's removal."""
-        change, failure_count = ChangeMembersOp(action=self._action, node=self._member, learner=self._is_learner), 0
+        failure_count = 0
         while True:
+            change = self._native_change or self._change._replace(is_repeat=self._may_have_started)
             try:
                 reply = yield NodeRequest(change, timeout_ms=min(max(1, self._remaining_ms), NODE_REQUEST_TIMEOUT_MS))
             except EtcdError as error:
                 self._may_have_started |= error.code == Uncertain.code
                 failure_count += 1
-                is_transient = error.code in (NoLeader.code, Uncertain.code)
+                is_transient = error.code in (NoLeader.code, Uncertain.code, MembersChanging.code)
                 if not is_transient or failure_count == MAX_LEADER_REQUEST_ATTEMPTS or self._is_out_of_time:
                     raise
             else:
@@ -147,12 +207,13 @@ class _MemberChange:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
         if self._first_reply_at is None:
             self._first_reply_at = monotonic()
-        if self._action == "add" and not progress["node_id"]:
+        if self._native_change is not None and self._change.action == "add" and not progress["node_id"]:
             rejection_reason = (
-                f"cannot add {self._member}: no node responds at this address; start the node first, with members "
-                "of this cluster as its seed_nodes, then add it"
+                f"cannot add {self._native_change.node}: no node responds at this address; below feature level "
+                f"{ETCD_MEMBERS_FEATURE_LEVEL}, start the node first, with members of this cluster as its seed_nodes, "
+                "then add it"
             )
-        elif self._action == "promote" and progress["entries"]:
+        elif self._change.action == "promote" and progress["entries"]:
             rejection_reason = "can only promote a learner member which is in sync with leader"
         else:
             rejection_reason, self._may_have_started = "", True
@@ -168,51 +229,54 @@ def serve_member_change(service: Callable[[int, Any], Procedure], call: Rpc, cli
     serve_unary(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
 
 
+def _to_native_change(change: ChangeEtcdMembersOp) -> ChangeMembersOp:
+    """The request that a cluster below `ETCD_MEMBERS_FEATURE_LEVEL` supports. Raises EtcdError if there is none."""
+    if change.action == "update" or len(change.peer_urls) > 1:
+        feature = "MemberUpdate" if change.action == "update" else "a member with several peer URLs"
+        raise server_error(Status.FAILED_PRECONDITION, feature_level_error(feature, ETCD_MEMBERS_FEATURE_LEVEL).message)
+    node = change.peer_urls[0].partition("://")[2] if change.action == "add" else str(change.member_id)
+    return ChangeMembersOp(action=change.action, node=node, learner=change.learner)
+
+
+def _parse_peer_urls(urls: Sequence[str]) -> tuple[str, ...]:
+    """Validate peer URLs. A Raft address without a scheme stands for an `http` URL. Raises EtcdError."""
+    peer_urls = tuple(url if "://" in url else f"http://{url}" for url in map(str.strip, urls))
+    is_within_size_limit = EtcdMember(0, peer_urls=peer_urls).is_within_size_limit
+    if not (peer_urls and is_within_size_limit and all(map(peer_url_address, peer_urls))):
+        raise server_error(Status.INVALID_ARGUMENT, INVALID_MEMBER_URLS)
+    return peer_urls
+
+
 def add_member(timeout_ms: int, request: Any) -> Procedure:
-    """Serve MemberAdd. The new node must already be running, and must not belong to a cluster."""
-    address = _parse_peer_address(request.peerURLs)
-    response = messages.MemberAddResponse()
-    try:
-        yield from _MemberChange("add", address, timeout_ms, request.isLearner).run(response)
-    except EtcdError as error:
-        if error.code != MemberExists.code:
-            raise
-        reason = f"cannot add {address}: the node belongs to another cluster; restart it with an empty data directory"
-        raise server_error(Status.FAILED_PRECONDITION, reason) from None
+    """Serve MemberAdd."""
+    peer_urls, member_id = _parse_peer_urls(request.peerURLs), 1 + secrets.randbelow(MAX_MEMBER_ID)
+    change = ChangeEtcdMembersOp(action="add", member_id=member_id, peer_urls=peer_urls, learner=request.isLearner)
+    response = yield from _MemberChange(change, timeout_ms).run(messages.MemberAddResponse())
     for member in response.members:
-        if member.name == address:
+        if peer_url_addresses(member.peerURLs) & peer_url_addresses(peer_urls):
             response.member.CopyFrom(member)
     return response
 
 
-def _parse_peer_address(urls: Sequence[str]) -> str:
-    """The Raft address in the peer URLs of a new member. Raises EtcdError."""
-    if len(urls) > 1:
-        raise server_error(
-            Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise"
-        )
-    try:
-        return urlsplit(urls[0]).netloc or urls[0]
-    except (IndexError, ValueError):
-        raise server_error(Status.INVALID_ARGUMENT, "given member URLs are invalid") from None
+def update_member(timeout_ms: int, request: Any) -> Procedure:
+    """Serve MemberUpdate."""
+    change = ChangeEtcdMembersOp(action="update", member_id=request.ID, peer_urls=_parse_peer_urls(request.peerURLs))
+    return _MemberChange(change, timeout_ms).run(messages.MemberUpdateResponse())
 
 
 def remove_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberRemove."""
-    return _MemberChange("remove", str(request.ID), timeout_ms).run(messages.MemberRemoveResponse())
+    change = ChangeEtcdMembersOp(action="remove", member_id=request.ID)
+    return _MemberChange(change, timeout_ms).run(messages.MemberRemoveResponse())
 
 
 def promote_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberPromote."""
-    return _MemberChange("promote", str(request.ID), timeout_ms).run(messages.MemberPromoteResponse())
+    change = ChangeEtcdMembersOp(action="promote", member_id=request.ID)
+    return _MemberChange(change, timeout_ms).run(messages.MemberPromoteResponse())
 
 
 def move_leader(timeout_ms: int, request: Any) -> Procedure:
     """Serve MoveLeader."""
-    try:
-        reply = yield from _MemberChange("transfer", str(request.targetID), timeout_ms).run()
-    except EtcdError as error:
-        if error.code != MemberNotFound.code:
-            raise
-        raise server_error(Status.FAILED_PRECONDITION, "bad leader transferee") from None
-    return with_header(messages.MoveLeaderResponse(), reply)
+    change = ChangeEtcdMembersOp(action="transfer", member_id=request.targetID)
+    return with_header(messages.MoveLeaderResponse(), (yield from _MemberChange(change, timeout_ms).run()))

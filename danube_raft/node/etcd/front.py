@@ -85,6 +85,7 @@ HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     **{path: partial(serve_unary, service) for path, service in UNARY_METHODS.items()},
     "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_member_change, cluster.add_member),
     "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_member_change, cluster.remove_member),
+    "/etcdserverpb.Cluster/MemberUpdate": partial(cluster.serve_member_change, cluster.update_member),
     "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_member_change, cluster.promote_member),
     "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_member_change, cluster.move_leader),
     **STREAMING_METHODS,

@@ -38,6 +38,7 @@ _METHOD_BY_PATH: Final = {
     "cluster/member/list": "Cluster/MemberList",
     "cluster/member/add": "Cluster/MemberAdd",
     "cluster/member/remove": "Cluster/MemberRemove",
+    "cluster/member/update": "Cluster/MemberUpdate",
     "cluster/member/promote": "Cluster/MemberPromote",
     "maintenance/alarm": "Maintenance/Alarm",
     "maintenance/status": "Maintenance/Status",

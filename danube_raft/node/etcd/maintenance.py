@@ -17,6 +17,7 @@ from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STA
 from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
+from danube_raft.wire.status import NodeStatus
 
 ALARM_NAMES: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
@@ -27,7 +28,7 @@ EMPTY_STORE_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
-def _read_status_as_admin() -> Generator[NodeRequest, WireReply, WireReply]:
+def read_status_as_admin() -> Generator[NodeRequest, WireReply, WireReply]:
     """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
     reply = yield NodeRequest(StatusOp())
     return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
@@ -42,14 +43,14 @@ def _require_root() -> Generator[NodeRequest, WireReply, None]:
 
 def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve Status."""
-    reply = yield from _read_status_as_admin()
+    reply = yield from read_status_as_admin()
     node_status = parse_status(reply)
     db_bytes = max(node_status.get("state_bytes", 0), MIN_REPORTED_DB_BYTES)
     response = messages.StatusResponse(
         version=ETCD_VERSION,
         storageVersion=ETCD_VERSION,
         raftTerm=reply[REPLY_TERM],
-        leader=node_status["leader_id"],
+        leader=_to_member_id(node_status, node_status["leader_id"]),
         dbSize=db_bytes,
         dbSizeInUse=db_bytes,
         dbSizeQuota=node_status.get("quota_bytes", 0),
@@ -61,6 +62,12 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
         response.errors.append("etcdserver: no leader")
     response.errors.extend(f"memberID:{member} alarm:{kind.upper()}" for member, kind in active_alarms(reply))
     return with_header(response, reply)
+
+
+def _to_member_id(node_status: NodeStatus, node_id: int) -> int:
+    """The ID under which etcd's clients see a node; 0 for no node."""
+    members = node_status.get("etcd_members", ())
+    return next((member["member_id"] for member in members if member["node_id"] == node_id != 0), node_id)
 
 
 def is_learner(reply: WireReply) -> bool:
@@ -76,7 +83,7 @@ def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
     """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
     alarms = {(member, kind) for member, kind in parse_status(reply).get("alarms", ())}
     if parse_status(reply).get("full"):
-        alarms.add((reply[REPLY_NODE_ID], "nospace"))
+        alarms.add((_to_member_id(parse_status(reply), reply[REPLY_NODE_ID]), "nospace"))
     return sorted(alarms)
 
 
@@ -95,7 +102,7 @@ def alarm(request: Any) -> Procedure:
         return with_header(response, reply)
     if request.action != ALARM_GET:
         yield from _require_root()
-    reply = yield from _read_status_as_admin()
+    reply = yield from read_status_as_admin()
     if request.action == ALARM_GET:
         for member, kind in active_alarms(reply):
             if request.alarm in (0, _ALARM_TYPES[kind]):

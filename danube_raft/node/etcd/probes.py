@@ -1,6 +1,6 @@
 """The HTTP probes, with etcd's paths, query options and response bodies.
 
-    /health     no alarm, a leader, and a read; `?exclude=NOSPACE` ignores an alarm,
+    /health     no alarm, a leader, this member is listed, and a read; `?exclude=NOSPACE` ignores an alarm,
                 `?serializable=true` needs no quorum
     /livez      serializable_read
     /readyz     data_corruption, serializable_read, linearizable_read, non_learner
@@ -20,7 +20,7 @@ from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.service import Client, NodeRequest
+from danube_raft.node.etcd.service import Client, NodeRequest, parse_status
 from danube_raft.wire.client import LINEARIZABLE, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
@@ -125,11 +125,14 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
 
 
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
-    for _, kind in active_alarms((yield NodeRequest(StatusOp()))):
+    status_reply = yield NodeRequest(StatusOp())
+    for _, kind in active_alarms(status_reply):
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
         return (yield from _liveness_read(has_leader))
+    if has_leader and parse_status(status_reply).get("etcd_member_pending"):
+        return "the member list has yet to show this member's name and URLs"
     return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
 
 

@@ -15,7 +15,7 @@ from danube_raft.grpc.exchange import RequestHandler
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
-from danube_raft.node.etcd.records import EtcdError
+from danube_raft.node.etcd.records import HEADER_IDS, EtcdError
 from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
 from danube_raft.node.etcd.sockets import listen_on_urls
@@ -88,6 +88,7 @@ class _EtcdProcess:
         self._monitoring_port = GrpcPort(self._router.serve_only_monitoring, MAX_MONITORING_CONNECTIONS)
         self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
+        self._leader_poll_event = asyncio.Event()
         self._progress_report_count = 0
 
     async def run(self) -> None:
@@ -99,11 +100,12 @@ class _EtcdProcess:
         self._exit_stack.callback(auth_task.cancel)
         try:
             await self._listen_for_monitoring()
-            if await self._wait_for_feature_level():
+            if await self._wait_until_servable():
                 urls = await self._listen_for_clients()
                 self._exit_stack.callback(loop.create_task(self._log_when_serving(urls)).cancel)
+                self._exit_stack.callback(loop.create_task(self._refresh_header_ids()).cancel)
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
-                LeaderPoll(self._node_link, self._router.leader_changed).query_leader()
+                LeaderPoll(self._node_link, self._on_leader_poll).query_leader()
                 await self._stop_event.wait()
                 await self._grpc_port.drain(SHUTDOWN_GRACE_S)
         finally:
@@ -150,10 +152,15 @@ class _EtcdProcess:
         json_options = {"fields": {"status": "SERVING", "urls": urls}, "separators": (",", ":")}
         log.info("%s at %s", SERVING_MESSAGE, ",".join(urls), extra=json_options)
 
-    async def _wait_for_feature_level(self) -> bool:
-        """Wait until the cluster reaches the required feature level. Returns False if the node stops first."""
+    async def _wait_until_servable(self) -> bool:
+        """Wait for the required feature level and, if there is a leader, until the member list shows this node.
+
+        Returns False if the node stops first.
+        """
         while not self._stop_event.is_set():
-            if (await self._query_node_status()).get("feature_level", 1) >= ETCD_MIN_FEATURE_LEVEL:
+            status = await self._query_node_status()
+            is_about_to_be_listed = status.get("leader_id") and status.get("etcd_member_pending")
+            if status.get("feature_level", 1) >= ETCD_MIN_FEATURE_LEVEL and not is_about_to_be_listed:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)
@@ -162,9 +169,24 @@ class _EtcdProcess:
     async def _query_node_status(self) -> NodeStatus:
         """The node's status; empty if the node does not respond."""
         replies: asyncio.Queue[WireReply] = asyncio.Queue(1)
-        self._node_link.request(b"", StatusOp.declaration.name, StatusOp(), replies.put_nowait)
+        self._node_link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), replies.put_nowait)
         reply = await replies.get()
-        return {} if reply[REPLY_STATUS] else parse_status(reply)
+        status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
+        HEADER_IDS.update(status)
+        return status
+
+    def _on_leader_poll(self, has_leader: bool) -> None:
+        self._router.leader_changed(has_leader)
+        self._leader_poll_event.set()
+
+    async def _refresh_header_ids(self) -> None:
+        """Follow the member ID, which is provisional until the node is listed, and may change if the node rejoins."""
+        while True:
+            self._leader_poll_event.clear()
+            if (await self._query_node_status()).get("etcd_member_pending", True):
+                await asyncio.sleep(RETRY_DELAY_S)
+            else:
+                await self._leader_poll_event.wait()
 
     async def _poll_auth_enabled(self) -> None:
         """With a cluster key and authentication enabled, a password may replace the certificate, unlike in etcd."""

@@ -27,12 +27,30 @@ from danube_raft.wire.client import (
 )
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, WireRecord
+from danube_raft.wire.status import NodeStatus
 
 MessageT = TypeVar("MessageT")
 CHUNK_BYTES: Final = 32 << 10
 """The values in one chunk. Buffers of this size are reused by the allocator."""
 _HEADER_ONLY_RESPONSE: Final = messages.PutResponse()
 _REUSED_RESPONSE_HEADER: Final = _HEADER_ONLY_RESPONSE.header
+
+
+class HeaderIds:
+    """The cluster ID and the member ID in this process's responses. 0 stands for the native ID in the node's reply."""
+
+    __slots__ = ("cluster_id", "member_id")
+
+    def __init__(self) -> None:
+        self.cluster_id = self.member_id = 0
+
+    def update(self, status: NodeStatus) -> None:
+        """Take the IDs from an admin's status. A removed node keeps its member ID."""
+        self.cluster_id = status.get("etcd_cluster_id") or self.cluster_id
+        self.member_id = status.get("etcd_member_id") or self.member_id
+
+
+HEADER_IDS: Final = HeaderIds()
 
 
 class EtcdError(Exception):
@@ -151,17 +169,16 @@ def translate_error(reply: WireReply) -> EtcdError:
 def with_header(response: MessageT, reply: WireReply) -> MessageT:
     """Fill the response header from a node reply, and return the response."""
     header: Any = response.header  # type: ignore[attr-defined]
-    header.cluster_id, header.member_id = reply[REPLY_CLUSTER_ID], reply[REPLY_NODE_ID]
+    header.cluster_id = HEADER_IDS.cluster_id or reply[REPLY_CLUSTER_ID]
+    header.member_id = HEADER_IDS.member_id or reply[REPLY_NODE_ID]
     header.raft_term, header.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
     return response
 
 
 def header_only_response(reply: WireReply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
-    _REUSED_RESPONSE_HEADER.cluster_id, _REUSED_RESPONSE_HEADER.member_id = (
-        reply[REPLY_CLUSTER_ID],
-        reply[REPLY_NODE_ID],
-    )
+    _REUSED_RESPONSE_HEADER.cluster_id = HEADER_IDS.cluster_id or reply[REPLY_CLUSTER_ID]
+    _REUSED_RESPONSE_HEADER.member_id = HEADER_IDS.member_id or reply[REPLY_NODE_ID]
     _REUSED_RESPONSE_HEADER.raft_term, _REUSED_RESPONSE_HEADER.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
     return _HEADER_ONLY_RESPONSE
 

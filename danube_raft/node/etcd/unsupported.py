@@ -14,20 +14,15 @@ _DOWNGRADE_REASON: Final = (
     "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; "
     "see docs/guides/upgrade.md"
 )
-_MEMBER_UPDATE_REASON: Final = (
-    "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
-)
 _REFLECTION_REASON: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 
 _REASONS_BY_METHOD: Final = {
     "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE_REASON,
-    "/etcdserverpb.Cluster/MemberUpdate": _MEMBER_UPDATE_REASON,
     "/grpc.reflection.": _REFLECTION_REASON,
 }
 """By prefix of a gRPC path."""
 _REASONS_BY_ROUTE: Final = {
     "/v3/maintenance/downgrade": _DOWNGRADE_REASON,
-    "/v3/cluster/member/update": _MEMBER_UPDATE_REASON,
 }
 """By prefix of a path of the JSON gateway."""
 _KNOWN_SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)

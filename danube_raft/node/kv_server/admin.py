@@ -44,6 +44,7 @@ from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, Sta
 from danube_raft.wire.status import (
     ConsensusDiagnostics,
     ConsensusStatus,
+    EtcdMemberStatus,
     KvStatus,
     MemberStatus,
     NodeDiagnostics,
@@ -53,6 +54,7 @@ from danube_raft.wire.status import (
 )
 
 DIAGNOSTICS_OP = "diagnostics"
+MEMBER_CHANGE_OPS = ("change_members", "change_etcd_members")
 USAGE_IDLE_TIMEOUT_MS = 30_000
 USAGE_REPORT_READ_BUDGET_COST = 5_000
 """Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
@@ -195,10 +197,24 @@ class StatusService(Service):
             "version": __version__,
             "python": describe_interpreter(),
             **consensus_status,
+            **self._add_announced_urls(consensus_status),
             **kv_status,
             "pids": {**consensus_status["pids"], KV: self._pid},
             "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
         }
+
+    def _add_announced_urls(self, consensus_status: ConsensusStatus) -> ConsensusStatus:
+        """Fill in the client URL of each member that has no row, which is the case below feature level 4."""
+        if "etcd_members" not in consensus_status:
+            return {}
+        urls = self._replica.machine.etcd_urls
+        members: list[EtcdMemberStatus] = [
+            member
+            if member["client_urls"] or member["node_id"] not in urls
+            else {**member, "client_urls": (urls[member["node_id"]],)}
+            for member in consensus_status["etcd_members"]
+        ]
+        return {"etcd_members": members}
 
     def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
         result = self.build_status(consensus_status, now)
@@ -247,7 +263,7 @@ class UsageService(Service):
 
 
 class MemberService(Service):
-    """Serves `members`, `member_history` and `change_members`.
+    """Serves `members`, `member_history` and membership changes.
 
     Only the leader tracks each member's progress and can change the membership, so consensus forwards a LeaderRequest
     to it. Identical requests of the same event-loop iteration share a LeaderRequest. A query is retried until the
@@ -256,7 +272,7 @@ class MemberService(Service):
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = dict.fromkeys(("members", "member_history", "change_members"), self._queue_request)
+        self.operations = dict.fromkeys(("members", "member_history", *MEMBER_CHANGE_OPS), self._queue_request)
         self.messages = {LeaderResult: self._on_leader_result}
         self._replica = replica
         self._pending_requests: PendingRequests[LeaderRequest] = PendingRequests(
@@ -272,7 +288,7 @@ class MemberService(Service):
         leader_request = self._unsent_leader_requests.get(op_and_args) or LeaderRequest(
             next(self._request_ids), op_and_args
         )
-        if request.fields[OP] == "change_members":
+        if request.fields[OP] in MEMBER_CHANGE_OPS:
             request = request._replace(deadline=min(request.deadline, now + MEMBER_CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
         self._pending_requests.add(leader_request, request)
@@ -297,7 +313,7 @@ class MemberService(Service):
 
     def tick(self, now: int) -> None:
         for _, request in self._pending_requests.pop_overdue(now):
-            error = Uncertain if request.fields[OP] == "change_members" else Timeout
+            error = Uncertain if request.fields[OP] in MEMBER_CHANGE_OPS else Timeout
             self._replica.reject(request, error("timed out waiting for the leader to respond; retry the request"))
         if not len(self._pending_requests):
             self._unsent_leader_requests.clear()
@@ -306,7 +322,7 @@ class MemberService(Service):
         if now >= self._next_query_retry_at:
             for pending_request in self._pending_requests.keys():  # noqa: SIM118 -- not a dict
                 op_name, *_ = pending_request.request
-                if op_name != "change_members" and pending_request not in requests_to_send:
+                if op_name not in MEMBER_CHANGE_OPS and pending_request not in requests_to_send:
                     requests_to_send.append(pending_request)
             self._next_query_retry_at = now + MEMBER_QUERY_RETRY_MS
         self._replica.send(*requests_to_send)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import Metric
 
-from danube_raft.wire.status import PEER_MESSAGES_UNSENT
+from danube_raft.wire.status import PEER_MESSAGES_UNSENT, ProcessStatus
 
 GRPC_UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
 WATCH_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
@@ -90,6 +90,17 @@ def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric
         yield from _grpc_metrics(
             requests, responses, values_by_label("request_errors", "error"), watches_opened, watches_closed
         )
+
+
+def etcd_member_metrics(report: ProcessStatus) -> Iterator[Metric]:
+    """Yield this node's member ID and whether it is a learner, if the report lists the node."""
+    for member in report.get("etcd_members", ()):
+        if member["member_id"] == report["etcd_member_id"]:
+            id_metric = Metric("etcd_server_id", "The member ID that etcd's clients see, in hex, as a label.", "gauge")
+            id_metric.add_sample(id_metric.name, {"server_id": f"{member['member_id']:x}"}, 1)
+            yield id_metric
+            help_text = "1 if this node is a learner, otherwise 0."
+            yield _single_value_metric("etcd_server_is_learner", "gauge", help_text, int(member["is_learner"]))
 
 
 def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> Metric:

@@ -60,7 +60,7 @@ REQUIRED_LEVEL = {
     ),
     **dict.fromkeys(
         ("compact", "alarm", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
-         "diagnostics", "usage", "member_report",
+         "change_etcd_members", "diagnostics", "usage", "member_report",
          "user_set", "user_remove", "user_key_add", "user_key_remove", "user_copies",
          "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove",
          "role_grant", "role_revoke", "auth_enable", "auth_disable", "user_list", "role_list", "quota",

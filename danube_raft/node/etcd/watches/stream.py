@@ -17,6 +17,7 @@ from typing import Any, Final
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.records import HEADER_IDS
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.etcd.watches.encoding import encode_header
 from danube_raft.node.etcd.watches.progress import ProgressNotifier
@@ -136,7 +137,8 @@ class WatchStream:
         """Send a response that consists of a header with `revision`, and of these serialized parts."""
         link = self.client.link
         self.has_unread_responses = True
-        self.call.send(b"".join((encode_header(link.cluster_id, link.node_id, link.term, revision), *parts)))
+        cluster_id, member_id = HEADER_IDS.cluster_id or link.cluster_id, HEADER_IDS.member_id or link.node_id
+        self.call.send(b"".join((encode_header(cluster_id, member_id, link.term, revision), *parts)))
 
     def remove(self, watch: RangeWatch) -> None:
         """Close a watch and free its id."""
