@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ssl
+from pathlib import Path
 
 from danube_raft.config.settings import Config
 from danube_raft.config.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.x509 import parse_revoked_serials
 
 
 def server_context(config: Config) -> ssl.SSLContext:
@@ -17,10 +19,15 @@ def server_context(config: Config) -> ssl.SSLContext:
     context.set_alpn_protocols(["h2", "http/1.1"])
     try:
         # Without a password, OpenSSL would prompt for one.
-        context.load_cert_chain(certificate, key or None, password="")
+        if certificate:
+            context.load_cert_chain(certificate, key or None, password="")
     except (OSError, ValueError) as error:
         hint = "" if key else "; set etcd_key_file, unless the key is in the same file"
         raise ConfigInvalid(f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{hint}") from None
+    if config.etcd_client_crl_file:
+        # A session ticket omits the client's intermediate certificates, which may be revoked.
+        context.options |= ssl.OP_NO_TICKET
+        context.num_tickets = 0
     if ca_file:
         context.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, every certificate in the file is a trust anchor, even an intermediate CA.
@@ -30,3 +37,12 @@ def server_context(config: Config) -> ssl.SSLContext:
         except OSError as error:
             raise ConfigInvalid(f"etcd_client_ca_file = {ca_file!r} cannot be used: {error}") from None
     return context
+
+
+def read_revoked_client_serials(config: Config) -> frozenset[int]:
+    """Read the serial numbers in `etcd_client_crl_file`. Raises ConfigInvalid."""
+    path = config.etcd_client_crl_file
+    try:
+        return parse_revoked_serials(Path(path).read_bytes()) if path else frozenset()
+    except (OSError, ValueError) as error:
+        raise ConfigInvalid(f"etcd_client_crl_file = {path!r} cannot be used: {error}") from None

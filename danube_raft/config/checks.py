@@ -168,13 +168,14 @@ def _file_mode(setting_name: str, path: str) -> int:
 
 
 def _check_etcd_certificates(config: Config) -> None:
-    for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
+    for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file", "etcd_client_crl_file"):
         path = getattr(config, name)
         _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
     if config.has_etcd_certificate:
-        from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
+        from danube_raft.config import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
 
-        server_context(config)
+        certificates.server_context(config)
+        certificates.read_revoked_client_serials(config)
 
 
 def _check_addresses(config: Config) -> None:

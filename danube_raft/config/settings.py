@@ -204,6 +204,14 @@ class Config:
         doc="CA certificates that verify the certificates of etcd clients. The common name of a certificate is the "
             "user name. If set, every client must present a certificate, except that a password is enough with a "
             "cluster key and `auth enable`. If empty, no client certificate is requested.")
+    etcd_client_crl_file: str = setting(ETCD, "",
+        doc="Revocation list, in DER or PEM format, of client certificates that are rejected. As in etcd, only its "
+            "serial numbers are used.")
+    etcd_allowed_hostnames: str = setting(ETCD, "",
+        doc="Comma-separated host names or IP addresses. If set, a client certificate must be valid for one of them.")
+    etcd_auto_tls: bool = setting(ETCD, False,
+        doc="Generate a self-signed certificate in `data_dir` if `etcd_cert_file` is not set. Requires the `openssl` "
+            "command.")
     etcd_certificate_users: bool = setting(ETCD, True,
         doc="Use the common name of a client certificate as the user name. If false, a certificate only permits the "
             "connection. Corresponds to etcd's `--client-cert-auth`.")
@@ -443,7 +451,7 @@ class Config:
 
     @property
     def has_etcd_certificate(self) -> bool:
-        return bool(self.etcd_cert_file)
+        return bool(self.etcd_cert_file or self.etcd_auto_tls)
 
     def parse_etcd_urls(self, setting_name: str) -> tuple[EtcdUrl, ...]:
         """Parse a setting that lists addresses of the etcd port. Raises ConfigInvalid."""

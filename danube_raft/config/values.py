@@ -55,6 +55,7 @@ PATH_SETTINGS = (
     "etcd_cert_file",
     "etcd_key_file",
     "etcd_client_ca_file",
+    "etcd_client_crl_file",
 )
 """The settings that name a file or a directory."""
 _LOG_LEVEL_ALIASES = {"warn": "warning", "err": "error"}

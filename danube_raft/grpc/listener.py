@@ -105,9 +105,9 @@ class Listener:
                 ssl_handshake_timeout=limits.PREFACE_TIMEOUT_S if context else None,
             )
         except ssl.SSLError as error:
-            self._log_failed_handshake(peer, _describe_tls_error(error))
+            self.log_failed_handshake(peer, _describe_tls_error(error))
         except ConnectionAbortedError:
-            self._log_failed_handshake(peer, f"timed out after {limits.PREFACE_TIMEOUT_S:g} s")
+            self.log_failed_handshake(peer, f"timed out after {limits.PREFACE_TIMEOUT_S:g} s")
         except OSError as error:
             # This is normal for the TCP health checks of load balancers.
             log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
@@ -129,7 +129,8 @@ class Listener:
             exit_stack.pop_all()
         return first_byte == TLS_HANDSHAKE_RECORD
 
-    def _log_failed_handshake(self, peer: Any, cause: str) -> None:
+    def log_failed_handshake(self, peer: Any, cause: str) -> None:
+        """Log a failure, within the rate limit."""
         if not self._failed_handshake_count:
             self._loop.call_later(FAILURE_LOG_WINDOW_S, self._log_suppressed_failures)
         self._failed_handshake_count += 1

@@ -52,6 +52,7 @@ class HttpConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
+        self._is_admitted = False
         self._partial_preface = b""
         self._input_backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
@@ -67,6 +68,9 @@ class HttpConnection(asyncio.Protocol):
         self._opened_at = self._writing_paused_at = self._loop.time()
         self._port.add_connection(self)
         _configure_socket(transport.get_extra_info("socket"))
+        self._is_admitted = self._port.check_certificate(transport)
+        if not self._is_admitted:
+            transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
         self._port.connections.discard(self)
@@ -76,6 +80,8 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._protocol is None:
+            if not self._is_admitted:
+                return
             data = self._partial_preface + data
             if len(data) < len(PREFACE) and PREFACE.startswith(data):
                 self._partial_preface = data
@@ -223,8 +229,13 @@ class GrpcPort:
         serve: RequestHandler,
         connections_max: int,
         certificate_user: Callable[[ssl.SSLObject | None], str | None] = lambda _: None,
+        describe_rejection: Callable[[ssl.SSLObject], str] = lambda _: "",
     ) -> None:
-        """`certificate_user` extracts the user name from a client certificate."""
+        """`certificate_user` extracts the user name from a client certificate.
+
+        `describe_rejection` returns why a client certificate that OpenSSL has verified is rejected, or an empty string.
+        """
+        self._describe_rejection = describe_rejection
         self._serve = serve
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
@@ -263,6 +274,15 @@ class GrpcPort:
         self.connections.add(connection)
         for listener in self._listeners:
             listener.pending_protocols.discard(connection)
+
+    def check_certificate(self, transport: asyncio.Transport) -> bool:
+        """Whether a new connection may be served. Logs the reason if not."""
+        session = transport.get_extra_info("ssl_object")
+        if reason := session is not None and self._describe_rejection(session):
+            self._listeners[0].log_failed_handshake(
+                transport.get_extra_info("peername"), f"the client certificate was rejected: {reason}"
+            )
+        return not reason
 
     def _has_capacity(self) -> bool:
         has_capacity = self.connection_count < self.connections_max

@@ -41,6 +41,7 @@ from danube_raft.node.rejoin import ensure_identity
 from danube_raft.node.supervisor.backup_worker import check_backup_settings
 from danube_raft.node.supervisor.backups import BackupScheduler
 from danube_raft.node.supervisor.http_port import HealthPort
+from danube_raft.node.supervisor.probe_process import ProbeProcess
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
@@ -218,6 +219,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     check_libzmq()
     check_backup_settings(config)
     cluster_keys = read_cluster_keys(config)
+    probe_process = ProbeProcess(config)
     with locked_data_dir(config, inheritable=True) as data_dir:
         identity = data_dir.read_identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
@@ -239,6 +241,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
             ) as keys,
         ):
             if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
+                probe_process.stop()
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
                         config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd

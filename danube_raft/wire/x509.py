@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import ipaddress
 import re
 from typing import NamedTuple
 
@@ -54,3 +55,20 @@ def _parse_revocation_list(der: bytes) -> list[int]:
         raise ValueError("not a revocation list")
     entries = [entry for field in optional_fields if field.tag == _SEQUENCE_TAG for entry in split_der(field.content)]
     return [int.from_bytes(split_der(entry.content)[0].content, signed=True) for entry in entries]
+
+
+def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return the IP address that `host` spells, or None if it is a name."""
+    try:
+        ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
+    except ValueError:
+        return None
+    return getattr(ip, "ipv4_mapped", None) or ip
+
+
+def is_valid_for_host(names: list[str], ips: list[str], host: str) -> bool:
+    """Match a host as RFC 6125 specifies: a wildcard stands for one label."""
+    if ip := parse_ip(host):
+        return ip in map(parse_ip, ips)
+    host = host.lower().removesuffix(".")
+    return any(name.lower() in (host, "*." + host.partition(".")[2]) for name in names)

@@ -16,7 +16,10 @@
     pages.py      the memory limit for paginated reads
     gateway.py    the JSON gateway
     front.py      routes requests, and tracks whether there is a leader
-    tls.py        loads and reloads the certificates
+    monitoring.py     routes the requests at `etcd_metrics_listen`
+    startup_probes.py     serves that address while a new node waits for its cluster
+    sockets.py    binds the URLs
+    tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor
     process.py    process lifecycle
 

@@ -30,6 +30,7 @@ from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond
 from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
+from danube_raft.node.etcd.monitoring import serve_monitoring
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
@@ -164,18 +165,8 @@ class EtcdRouter:
             self.serve(exchange)
 
     def serve_only_monitoring(self, exchange: Exchange) -> None:
-        """Serve a request at `etcd_metrics_listen`, which has no access to the store."""
-
-        def on_end() -> None:
-            path = exchange.headers.fields[":path"].partition("?")[0]
-            if path in probes.PATHS:
-                probes.serve(exchange, path, self._health_check_client, self.has_leader)
-            elif path == "/metrics" and self._fetch_metrics is not None:
-                serve_metrics(exchange, None, self._fetch_metrics)
-            else:
-                _respond_not_found(exchange)
-
-        exchange.on_end = on_end
+        """Serve a request at `etcd_metrics_listen`."""
+        serve_monitoring(exchange, self._health_check_client, self.has_leader, self._fetch_metrics)
 
     def _is_host_allowed(self, exchange: Exchange) -> bool:
         """As in etcd, TLS is exempt, because a web page that rebinds a DNS name lacks the certificate."""

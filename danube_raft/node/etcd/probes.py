@@ -29,6 +29,8 @@ Check: TypeAlias = Generator[NodeRequest, WireReply, str]
 """Returns why the check failed, or an empty string. May also raise EtcdError."""
 
 TEXT_HEADERS: Final = {"content-type": "text/plain; charset=utf-8"}
+NO_LEADER_REASON: Final = "RAFT NO LEADER"
+NO_LEADER_ERROR: Final = "etcdserver: no leader"
 _PROBE_KEY: Final = b"health"
 """The key that a probe reads. It need not exist."""
 
@@ -53,7 +55,7 @@ def _liveness_read(has_leader: bool) -> Check:
 
 def _linearizable_read(has_leader: bool) -> Check:
     if not has_leader:
-        return "etcdserver: no leader"
+        return NO_LEADER_ERROR
     yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
     return ""
 
@@ -91,8 +93,8 @@ def require_get_or_head(exchange: Exchange) -> bool:
     return False
 
 
-def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> None:
-    """Serve a request for one of `PATHS`."""
+def serve(exchange: Exchange, path: str, client: Client | None, has_leader: bool) -> None:
+    """Serve a request for one of `PATHS`. Without a `client`, the node is waiting for its cluster."""
     if not require_get_or_head(exchange):
         return
     query = parse_qs(exchange.headers.fields[":path"].partition("?")[2], keep_blank_values=True)
@@ -116,12 +118,18 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
     exchange.is_working = True
     if path == "/health":
         is_serializable = query.get("serializable", [""])[0] == "true"
-        client.run(_check_health(excluded_checks, is_serializable, has_leader), report_health, on_error)
+        if client is None:
+            report_health("" if is_serializable else NO_LEADER_REASON)
+        else:
+            client.run(_check_health(excluded_checks, is_serializable, has_leader), report_health, on_error)
     else:
         checks = _SINGLE_CHECK_BY_PATH.get(path) or {
             name: check for name, check in _CHECK_GROUP_BY_PATH[path].items() if name not in excluded_checks
         }
-        client.run(_run_checks(checks, has_leader), report_checks, on_error)
+        if client is None:
+            report_checks({name: NO_LEADER_ERROR if name == "linearizable_read" else "" for name in checks})
+        else:
+            client.run(_run_checks(checks, has_leader), report_checks, on_error)
 
 
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
@@ -133,7 +141,7 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
         return (yield from _liveness_read(has_leader))
     if has_leader and parse_status(status_reply).get("etcd_member_pending"):
         return "the member list has yet to show this member's name and URLs"
-    return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
+    return (yield from _linearizable_read(has_leader)) if has_leader else NO_LEADER_REASON
 
 
 def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, WireReply, dict[str, str]]:

@@ -9,12 +9,15 @@ import logging
 import os
 import resource
 import sys
+from functools import partial
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.grpc.exchange import RequestHandler
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
+from danube_raft.node.etcd.auto_tls import provide_certificate
 from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
+from danube_raft.node.etcd.monitoring import MAX_MONITORING_CONNECTIONS
 from danube_raft.node.etcd.records import HEADER_IDS, EtcdError
 from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
@@ -41,8 +44,6 @@ GC_THRESHOLD = 50_000
 """Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
 SHUTDOWN_GRACE_S = 0.5
 """The grace period for in-flight requests when the node stops."""
-MAX_MONITORING_CONNECTIONS = 256
-"""`etcd_metrics_listen` has a limit of its own, so that a liveness probe passes when clients exhaust theirs."""
 SERVING_READ_TIMEOUT_MS = 800
 """Below the default `slow_request_ms`, so that waiting for a quorum logs no slow requests."""
 SERVING_MESSAGE = 'the node is ready to serve client requests {"status":"SERVING"}'
@@ -80,12 +81,16 @@ class _EtcdProcess:
         self._boot = boot
         self._config = boot.config
         self._supervisor_edge = supervisor_edge
-        self._certificates = Certificates(boot.config)
+        self._certificates = Certificates(provide_certificate(boot.config))
         self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._grpc_port = GrpcPort(self._router.serve, connections_max, certificate_user)
-        self._monitoring_port = GrpcPort(self._router.serve_only_monitoring, MAX_MONITORING_CONNECTIONS)
+        find_user = partial(certificate_user, prefers_last=boot.config.etcd_access_rules)
+        describe_rejection = self._certificates.describe_rejection
+        self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
+        self._monitoring_port = GrpcPort(
+            self._router.serve_only_monitoring, MAX_MONITORING_CONNECTIONS, find_user, describe_rejection
+        )
         self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
         self._leader_poll_event = asyncio.Event()

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from danube_raft.config import Config, split_listen_address
 from danube_raft.config.etcd_urls import EtcdUrl
-from danube_raft.errors import PortInUse
+from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.grpc.exchange import RequestHandler
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.net import bind_tcp_socket
@@ -33,7 +33,7 @@ async def listen_on_urls(
     get_tls_context: Callable[[], ssl.SSLContext | None],
     exit_stack: ExitStack,
 ) -> list[str]:
-    """Serve the URLs of a setting, and return them with their actual ports. Raises PortInUse.
+    """Serve the URLs of a setting, and return them with their actual ports. Raises PortInUse, ConfigInvalid.
 
     `exit_stack` removes the socket files.
     """
@@ -42,6 +42,9 @@ async def listen_on_urls(
         urls_by_socket.setdefault((url.is_unix, url.address), []).append(url)
     bound_urls = []
     for (is_unix, address), urls in urls_by_socket.items():
+        uses_tls = any(url.uses_tls for url in urls)
+        if uses_tls and get_tls_context() is None:
+            raise ConfigInvalid(f"{setting_name} = {urls[0].text!r} uses TLS, but there is no certificate")
         try:
             if is_unix:
                 bound_socket = exit_stack.enter_context(_bind_unix_socket(Path(address), config.etcd_socket_mode))
@@ -49,7 +52,7 @@ async def listen_on_urls(
                 bound_socket = exit_stack.enter_context(bind_tcp_socket(*split_listen_address(setting_name, address)))
             await port.listen(
                 bound_socket,
-                get_tls_context if any(url.uses_tls for url in urls) else lambda: None,
+                get_tls_context if uses_tls else lambda: None,
                 allows_plaintext=not all(url.uses_tls for url in urls),
                 serve=serve,
                 is_local=urls[0].is_local,

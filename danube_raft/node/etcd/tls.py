@@ -14,12 +14,14 @@ import re
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from danube_raft.config import Config
-from danube_raft.config.certificates import server_context
+from danube_raft.config.certificates import read_revoked_client_serials, server_context
+from danube_raft.config.peer_certificates import split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
+from danube_raft.wire.x509 import is_valid_for_host, split_der
 
 _PEM_CERTIFICATE_PATTERN = re.compile(
     rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
@@ -40,6 +42,7 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
+        self._revoked_serials = frozenset[int]()
         self._last_file_contents: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
@@ -59,6 +62,24 @@ class Certificates:
             context.verify_mode = verify_mode
         return context
 
+    def describe_rejection(self, session: Any) -> str:
+        """Return why a client whose handshake has succeeded is rejected; empty if it is not."""
+        certificate = session.getpeercert()
+        if not certificate:
+            return ""
+        if self._revoked_serials:
+            # The public method exists only since Python 3.13, and returns undecoded certificates.
+            chain = [link.get_info() for link in session._sslobj.get_unverified_chain() or ()]  # noqa: SLF001
+            for link in (certificate, *chain):
+                if int(link["serialNumber"], 16) in self._revoked_serials:
+                    return f"the serial number {link['serialNumber']} is revoked in etcd_client_crl_file"
+        names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
+        ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
+        allowed_hosts = self._config.etcd_allowed_hostnames
+        if allowed_hosts and not any(is_valid_for_host(names, ips, host) for host in split_names(allowed_hosts)):
+            return "it is valid for none of etcd_allowed_hostnames"
+        return ""
+
     def refresh(self) -> None:
         """Reload the files if they have changed. Blocks on the file system."""
         if self.context is None:
@@ -74,7 +95,7 @@ class Certificates:
 
     def _read_files(self) -> tuple[bytes, ...]:
         config = self._config
-        paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file)
+        paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file, config.etcd_client_crl_file)
         try:
             return tuple(Path(path).read_bytes() if path else b"" for path in paths)
         except OSError as error:
@@ -84,12 +105,12 @@ class Certificates:
     def _load(self, contents: tuple[bytes, ...]) -> bool:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
         self._last_file_contents = contents
-        context = server_context(self._config)
+        context, revoked_serials = server_context(self._config), read_revoked_client_serials(self._config)
         if self._read_files() != contents:
             self._last_file_contents = ()
             return False
-        chain_pem, _, client_ca_pem = contents
-        self.context = context
+        chain_pem, _, client_ca_pem, _ = contents
+        self.context, self._revoked_serials = context, revoked_serials
         self.report = {
             "etcd_certificate_expiry_seconds": earliest_expiry(chain_pem),
             "etcd_client_ca_expiry_seconds": earliest_expiry(client_ca_pem),
@@ -107,42 +128,27 @@ def earliest_expiry(pem: bytes) -> int | None:
     return min(expiries, default=None)
 
 
-class _DerElement(NamedTuple):
-    tag: int
-    content: bytes
-
-
 def _parse_certificate_expiry(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    certificate_element = _split_der(certificate)[0]
-    tbs_certificate = _split_der(certificate_element.content)[0]
-    fields = (element for element in _split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
+    certificate_element = split_der(certificate)[0]
+    tbs_certificate = split_der(certificate_element.content)[0]
+    fields = (element for element in split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
     _serial, _algorithm, _issuer, validity, *_ = fields
-    _not_before, (tag, time), *_ = _split_der(validity.content)
+    _not_before, (tag, time), *_ = split_der(validity.content)
     if tag == _UTC_TIME_TAG:
         time = (b"19" if time >= b"50" else b"20") + time
     return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
-def _split_der(der: bytes) -> list[_DerElement]:
-    """Split bytes into consecutive DER values."""
-    elements = []
-    while der:
-        tag, content_bytes, content_offset = der[0], der[1], 2
-        if content_bytes & 0x80:
-            content_offset += content_bytes & 0x7F
-            content_bytes = int.from_bytes(der[2:content_offset])
-        elements.append(_DerElement(tag, der[content_offset : content_offset + content_bytes]))
-        der = der[content_offset + content_bytes :]
-    return elements
+def certificate_user(connection: ssl.SSLObject | None, *, prefers_last: bool = False) -> str | None:
+    """The common name in a client's certificate; None if the client has sent no certificate.
 
-
-def certificate_user(connection: ssl.SSLObject | None) -> str | None:
-    """The common name in a client's certificate; None if the client has sent no certificate."""
+    Of several common names, etcd uses the last.
+    """
     certificate: Any = None if connection is None else connection.getpeercert()
     if not certificate:
         return None
     common_names = [
         value for subject_rdn in certificate["subject"] for name, value in subject_rdn if name == "commonName"
     ]
-    return str(common_names[0]) if common_names else ""
+    return str(common_names[-1 if prefers_last else 0]) if common_names else ""

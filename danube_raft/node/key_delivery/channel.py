@@ -9,7 +9,6 @@ All calls block, with a timeout. They run in threads that do nothing else.
 
 from __future__ import annotations
 
-import ipaddress
 import socket
 import ssl
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, CertificateRejected, DeliveryMessage
+from danube_raft.wire.x509 import is_valid_for_host, parse_ip
 
 CONNECT_TIMEOUT_S = 3.0
 IO_TIMEOUT_S = 10.0
@@ -160,7 +160,7 @@ def _describe_rejection(config: Config, certificate: dict[str, Any], chain_seria
     ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
     valid_hosts = _make_printable(", ".join(names + ips)) or "no host"
     if config.raft_allowed_hostnames and not any(
-        _is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
+        is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
     ):
         return f"which is valid for {valid_hosts}, but for none of raft_allowed_hostnames"
     if source_ip and (names or ips) and not _is_valid_for_source(names, ips, source_ip):
@@ -175,34 +175,18 @@ def _chain_serials(session: Any) -> set[int]:
     return {int(certificate.get_info()["serialNumber"], 16) for certificate in chain}
 
 
-def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
-    except ValueError:
-        return None
-    return getattr(ip, "ipv4_mapped", None) or ip
-
-
-def _is_valid_for_host(names: list[str], ips: list[str], host: str) -> bool:
-    """Match a host as RFC 6125 specifies: a wildcard stands for one label."""
-    if ip := _parse_ip(host):
-        return ip in map(_parse_ip, ips)
-    host = host.lower().removesuffix(".")
-    return any(name.lower() in (host, "*." + host.partition(".")[2]) for name in names)
-
-
 def _is_valid_for_source(names: list[str], ips: list[str], source_ip: str) -> bool:
     """Match a source address as etcd does: by IP address, by a forward lookup of the names, or by a reverse lookup."""
-    if _is_valid_for_host(names, ips, source_ip):
+    if is_valid_for_host(names, ips, source_ip):
         return True
     for name in names:
         with suppress(OSError, UnicodeError):
             address_infos = () if name.startswith("*.") else socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-            if any(_parse_ip(str(sockaddr[0])) == _parse_ip(source_ip) for *_, sockaddr in address_infos):
+            if any(parse_ip(str(sockaddr[0])) == parse_ip(source_ip) for *_, sockaddr in address_infos):
                 return True
     if names:
         with suppress(OSError, UnicodeError):
-            host, aliases, _ = socket.gethostbyaddr(str(_parse_ip(source_ip)))
+            host, aliases, _ = socket.gethostbyaddr(str(parse_ip(source_ip)))
             return any(
                 source_name.endswith(name[1:]) if name.startswith("*.") else source_name == name
                 for source_name in (host, *aliases)

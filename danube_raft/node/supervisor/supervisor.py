@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
-from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
+from danube_raft.node.handler import CONSENSUS, ETCD_MIN_FEATURE_LEVEL, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import (
@@ -393,6 +393,9 @@ class Supervisor:
     def _announce_ready(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
         feature_level = self._view.report(KV).get("feature_level", 1)
+        if not self._config.has_client_port:
+            # The node has no other clients, so it is never ready without its etcd port.
+            feature_level = max(feature_level, ETCD_MIN_FEATURE_LEVEL)
         unready_reason = self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
         if not self._ready_at:
             return

@@ -1,0 +1,35 @@
+"""Routes the requests at `etcd_metrics_listen`, which serves probes and metrics and gives no access to the store."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from danube_raft.grpc.call import Status
+from danube_raft.grpc.exchange import Exchange
+from danube_raft.node.etcd import probes
+from danube_raft.node.etcd.gateway import respond_error
+from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
+from danube_raft.node.etcd.service import Client
+
+MAX_MONITORING_CONNECTIONS: Final = 256
+"""A limit of its own, so that a liveness probe passes when clients have exhausted `connections_max`."""
+
+
+def serve_monitoring(
+    exchange: Exchange,
+    probe_client: Client | None = None,
+    has_leader: bool = False,
+    fetch_metrics: FetchMetrics | None = None,
+) -> None:
+    """Serve a request. The defaults describe a node whose core processes have yet to start."""
+
+    def on_end() -> None:
+        path = exchange.headers.fields[":path"].partition("?")[0]
+        if path in probes.PATHS:
+            probes.serve(exchange, path, probe_client, has_leader)
+        elif path == "/metrics":
+            serve_metrics(exchange, None, fetch_metrics or (lambda on_metrics: on_metrics(None)))
+        else:
+            respond_error(exchange, 404, Status.NOT_FOUND, "Not Found")
+
+    exchange.on_end = on_end

@@ -1,0 +1,45 @@
+"""Runs the process that responds to etcd's probes while a new node waits for its cluster (`etcd/startup_probes.py`)."""
+
+from __future__ import annotations
+
+import atexit
+import subprocess
+import sys
+from contextlib import suppress
+
+from danube_raft.config import Config
+from danube_raft.config.native_ports import has_other_seeds
+from danube_raft.node.system.output import child_stderr_fd
+from danube_raft.storage.data_dir import DataDir
+
+
+class ProbeProcess:
+    """Runs until `stop`, if the node has `etcd_metrics_listen` and may have to wait for other nodes."""
+
+    def __init__(self, config: Config) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        if not config.etcd_metrics_listen:
+            return
+        data_dir = DataDir(config.data_dir)
+        if data_dir.has_store() or not (has_other_seeds(config) or data_dir.etcd_member_dir()):
+            return
+        # The node can start without this process, so a failure to spawn it is no error.
+        with suppress(OSError):
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "danube_raft.node.etcd.startup_probes"],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=child_stderr_fd(),
+                process_group=0,
+            )
+            atexit.register(self.stop)
+            assert self._process.stdin is not None
+            self._process.stdin.write(config.to_json().encode() + b"\n")
+
+    def stop(self) -> None:
+        """Release the addresses for the etcd process."""
+        if self._process is not None:
+            with self._process:
+                self._process.kill()
+            self._process = None
