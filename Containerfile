@@ -6,8 +6,24 @@ COPY . /source
 RUN python -m venv --without-pip /opt/danube-raft
 RUN pip --python /opt/danube-raft install --no-cache-dir --constraint /source/constraints.txt '/source[etcd,s3,age]'
 
-FROM docker.io/library/python:3.13-slim
+# The health checks of compose files run etcdctl, and restore scripts run etcdutl. Both are static programs.
+FROM gcr.io/etcd-development/etcd:v3.6.14 AS etcd-release
+
+FROM docker.io/library/python:3.13-slim AS programs
 COPY --from=build /opt/danube-raft /opt/danube-raft
+COPY --from=etcd-release /usr/local/bin/etcdctl /usr/local/bin/etcdctl
+COPY --from=etcd-release /usr/local/bin/etcdutl /usr/local/bin/etcdutl
+RUN ln -s /opt/danube-raft/bin/danube-raft-etcd /usr/local/bin/etcd
+ENV PATH=/opt/danube-raft/bin:$PATH
+
+# `--target etcd` builds a replacement for etcd's image. Like that image, it has no entry point, so that a command can
+# start with `etcd`, and it runs as root, who owns the data directories that etcd's containers leave behind.
+FROM programs AS etcd
+WORKDIR /var/lib/etcd
+EXPOSE 2379 2380
+CMD ["/usr/local/bin/etcd"]
+
+FROM programs
 # Mount your own configuration over this file. Environment variables are not used here: they would override it.
 RUN mkdir -p /etc /var/lib/danube-raft && chown 1000:1000 /var/lib/danube-raft && printf '%s\n' \
     'data_dir: /var/lib/danube-raft' \
@@ -15,7 +31,6 @@ RUN mkdir -p /etc /var/lib/danube-raft && chown 1000:1000 /var/lib/danube-raft &
     'client_listen: 0.0.0.0:7750' \
     'health_listen: 0.0.0.0:7850' \
     > /etc/danube-raft.yaml
-ENV PATH=/opt/danube-raft/bin:$PATH
 USER 1000:1000
 VOLUME /var/lib/danube-raft
 EXPOSE 7650 7750 7850

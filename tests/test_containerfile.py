@@ -4,6 +4,7 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 
 - `python` and `pip` come from the test environment instead of the base image.
 - `pip` installs only this package. Build tools and dependencies are the installed ones, so nothing is downloaded.
+- etcd's image holds only two placeholders for its tools.
 - `chown` does nothing, and the node runs as the user who runs the tests.
 - 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
 
@@ -40,6 +41,8 @@ SHIMS = {
     "--no-deps --no-build-isolation --ignore-installed",
     "chown": "exit 0",
 }
+ETCD_IMAGE = "gcr.io/etcd-development/etcd:"
+ETCD_TOOLS = ("etcdctl", "etcdutl")
 PID_NAMESPACE_COMMAND = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
@@ -95,15 +98,27 @@ class Image:
             (self._shims / name).write_text(f"#!/bin/sh\n{line}\n")
             (self._shims / name).chmod(0o755)
         self.environment = {}
+        self._environment_by_stage = {}
         *earlier_stages, final = stages()
         for steps in earlier_stages:
             self._build(steps)
-            self.root.rename(self._stages / steps[0].text.rpartition(" AS ")[2])
+            name = steps[0].text.rpartition(" AS ")[2]
+            self.root.rename(self._stages / name)
+            self._environment_by_stage[name] = self.environment
         self._build(final)
 
     def _build(self, steps):
-        self.root.mkdir()
-        self.environment = {"PATH": f"{self._shims}:{os.environ['PATH']}"}
+        base = steps[0].text.split()[0]
+        if base in self._environment_by_stage:
+            shutil.copytree(self._stages / base, self.root, symlinks=True)
+            self.environment = dict(self._environment_by_stage[base])
+        else:
+            programs = self.root / "usr/local/bin"
+            programs.mkdir(parents=True)
+            self.environment = {"PATH": f"{self._shims}:{programs}:{os.environ['PATH']}"}
+            for tool in ETCD_TOOLS if base.startswith(ETCD_IMAGE) else ():
+                (programs / tool).write_text(f"#!/bin/sh\necho {tool}\n")
+                (programs / tool).chmod(0o755)
         for step in steps:
             self._run_step(step)
 
@@ -135,6 +150,9 @@ class Image:
         *options, source, target = words
         source_root = ROOT if not options else self._stages / options[0].removeprefix("--from=")
         names = [] if options else [pattern.rpartition("/")[2] for pattern in dockerignore_patterns() if "/" in pattern]
+        if (source_root / source.lstrip("/")).is_file():
+            shutil.copy(source_root / source.lstrip("/"), self.rebase_paths(target))
+            return
         shutil.copytree(
             source_root / source.lstrip("/"),
             self.rebase_paths(target),
@@ -187,6 +205,10 @@ def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
     (packages / "what_it_depends_on.pth").write_text(sysconfig.get_path("purelib"))
     version = run_for_stdout(sys.executable, ROOT / "setup.py", "--version").split()[-1]
     assert run_for_stdout("danube-raft", "--version", **image.environment) == f"danube-raft {version}\n"
+    assert f"danube-raft {version}," in run_for_stdout("etcd", "--version", **image.environment)
+    assert not (image.root / "opt/danube-raft/bin/etcd").exists(), "pip must not shadow an installed etcd"
+    for tool in ETCD_TOOLS:
+        assert run_for_stdout(tool, **image.environment) == f"{tool}\n"
     with ExitStack() as stack:
         guard = Guard()
         stack.callback(guard.close)
@@ -199,6 +221,16 @@ def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
         assert list((image.root / "var/lib/danube-raft").iterdir())
         node.first_process().send_signal(signal.SIGTERM)
         assert node.process.wait(WAIT_S) == 0
+
+
+def test_etcd_target_starts_like_the_image_of_etcd():
+    """An entry point, a user or a health check would break launchers that change only the image name."""
+    steps_by_stage = {steps[0].text.rpartition(" AS ")[2]: steps for steps in stages()[:-1]}
+    assert steps_by_stage["etcd"] == [
+        ("FROM", "programs AS etcd"), ("WORKDIR", "/var/lib/etcd"), ("EXPOSE", "2379 2380"),
+        ("CMD", '["/usr/local/bin/etcd"]'),
+    ]  # fmt: skip
+    assert {step.name for step in steps_by_stage["programs"]} == {"FROM", "COPY", "RUN", "ENV"}
 
 
 def test_dockerignore_matches_gitignore():

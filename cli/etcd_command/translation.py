@@ -91,7 +91,7 @@ def name_flags_in_error(options: EtcdOptions, message: str) -> str:
         flag_names = [flag.name for flag in FLAGS.values() if flag.setting == setting and not flag.current_name]
         specified_names = [name for name in flag_names if name in options.values]
         if flag_names and setting in setting_descriptions() and ENV_PREFIX + setting.upper() not in os.environ:
-            sources.append(f"{setting} is {' and '.join(map(options.origin, specified_names or flag_names[:1]))}")
+            sources.append(f"{setting} comes from {' and '.join(map(options.origin, specified_names or flag_names[:1]))}")
     return f"{message} [{'; '.join(sources)}]" if sources else message
 
 

@@ -245,8 +245,8 @@ class Config:
     quota_bytes: int = setting(STORAGE, 0, low=0, high=MAX_QUOTA_BYTES,
         doc="Initial quota of the store, at least 1 MiB, or 0 to use the cluster's quota, which is 2 GiB by default. "
             "A cluster stores the first value that a member specifies. After that, only `danube-raft quota set` "
-            "changes the quota, and a node with a different value logs a warning. Corresponds to etcd's "
-            "`--quota-backend-bytes`.")
+            "or `set_quota_at_start` changes the quota, and a node with a different value logs a warning. Corresponds "
+            "to etcd's `--quota-backend-bytes`.")
     set_quota_at_start: bool = setting(STORAGE, False,
         doc="Replace the cluster's quota with `quota_bytes` once after each start of the node, so that editing the "
             "setting and restarting changes the quota, as in etcd. This undoes an earlier `danube-raft quota set`.")

@@ -19,8 +19,8 @@ MIB = 1 << 20
 class Member(SteppedKv):
     """Node 1 of a cluster at feature level 3."""
 
-    def __init__(self, directory, quota_bytes):
-        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, quota_bytes=quota_bytes)
+    def __init__(self, directory, quota_bytes, **settings):
+        super().__init__(directory, NO_AUTOMATIC_SNAPSHOTS, quota_bytes=quota_bytes, **settings)
         self.serve()
         self.commit(members(1, 1, 2))
         self.write("raise_feature_level", 3)
@@ -89,6 +89,22 @@ def test_differing_setting_warns_once_for_each_stored_quota(tmp_path, caplog):
         assert (node.machine.quota_bytes, len(quota_warnings(caplog))) == (quota_bytes, warning_count)
     assert f"quota_bytes ({5 * MIB}) has no effect" in quota_warnings(caplog)[0]
     assert f"; set `quota_bytes: {7 * MIB}` in the node's configuration, or remove" in quota_warnings(caplog)[0]
+
+
+@pytest.mark.parametrize("stored_bytes", [2 * MIB, 5 * MIB, 7 * MIB])
+def test_set_quota_at_start_replaces_the_quota_only_once(tmp_path, stored_bytes):
+    node = Member(tmp_path, 5 * MIB, set_quota_at_start=True)
+    index = node.machine.applied_index
+    node.commit(
+        batch(index + 1, payload("raise_feature_level", 4), (2, 0, index + 1)),
+        batch(index + 2, payload("quota_init", stored_bytes), (2, 0, index + 2)),
+    )
+    assert ("quota_set" in node.commit_proposals()) == (stored_bytes != 5 * MIB)
+    assert node.machine.quota_bytes == 5 * MIB
+    node.write("quota_set", 9 * MIB)
+    node.advance(2 * MAX_REQUEST_DURATION_MS)
+    assert "quota_set" not in node.commit_proposals()
+    assert node.machine.quota_bytes == 9 * MIB
 
 
 def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):

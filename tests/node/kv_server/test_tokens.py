@@ -74,6 +74,25 @@ def test_token_is_cluster_bound_and_survives_key_rotation(node):
         assert Tokens(1, KEYS).verify(forged_token, users) == LOGIN_CREDENTIAL_PREFIX
 
 
+def test_token_expires_on_every_node_even_if_cached(node):
+    now_ns, users, login = [7], node.machine.users, password_credential_id("root", root_account(node))
+    issuer, node_without_ttl = Tokens(1, KEYS, 1_000, lambda: now_ns[0]), Tokens(1, KEYS, 0, lambda: now_ns[0])
+    token = issuer.issue("root", root_account(node))
+    for elapsed_ns, expected in ((0, login), (999_999_999, login), (1_000_000_000, LOGIN_CREDENTIAL_PREFIX)):
+        now_ns[0] = 7 + elapsed_ns
+        assert issuer.verify(token, users) == node_without_ttl.verify(token, users) == expected
+
+
+def test_expiry_of_token_cannot_be_changed_or_omitted(node):
+    users, issuer, node_without_ttl = node.machine.users, Tokens(1, KEYS, 60_000), Tokens(1, KEYS)
+    token = issuer.issue("root", root_account(node))
+    bare_token = token.rpartition(b".")[0]
+    for forged_token in (token + b"0", bare_token, bare_token + b".", bare_token + b".0", bare_token + b".x"):
+        assert issuer.verify(forged_token, users) == LOGIN_CREDENTIAL_PREFIX
+        assert node_without_ttl.verify(forged_token, users) == LOGIN_CREDENTIAL_PREFIX
+    assert issuer.verify(node_without_ttl.issue("root", root_account(node)), users) == LOGIN_CREDENTIAL_PREFIX
+
+
 def test_password_hash_is_returned_only_to_etcd_port(node):
     for request_id, op in enumerate(("user_list", "role_list", "whoami", "range", "user_login"), 1):
         node.send_and_run(op, request_id, key=ADMIN)
