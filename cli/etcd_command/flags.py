@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
 from danube_raft.wire.passwords import BCRYPT_COST
 
-from .values import BOOL, DURATION, INT, LIST, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
+from .values import BOOL, DURATION, INT, LIST, OBSOLETE, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
 
 MAX_CONCURRENT_STREAMS = 10_000
 """The etcd port's limit on the concurrent calls of one connection."""
@@ -68,8 +68,10 @@ def _translated(name: str, value_type: ValueType, setting: str, note: str = "", 
     return Flag(name, value_type, Treatment.TRANSLATED, note, default, setting)
 
 
-def _copied(name: str, value_type: ValueType, setting: str, scope: Scope, note: str = "") -> Flag:
-    default = "false" if value_type is BOOL else ""
+def _copied(
+    name: str, value_type: ValueType, setting: str, scope: Scope = Scope.ALWAYS, note: str = "", default: str = ""
+) -> Flag:
+    default = default or ("false" if value_type is BOOL else "")
     return Flag(name, value_type, Treatment.TRANSLATED, note, default, setting, is_copied=True, scope=scope)
 
 
@@ -115,7 +117,7 @@ _TRANSLATED_FLAGS = (
     _translated("name", TEXT, "member_name", default="default"),
     _translated("data-dir", PATH, "data_dir", "The default is `NAME.etcd`. Data that etcd left there is converted."),
     _translated("listen-client-urls", URLS, "etcd_listen", default="http://localhost:2379"),
-    _translated("listen-client-http-urls", URLS, "etcd_listen", "Every client URL serves both gRPC and HTTP."),
+    _translated("listen-client-http-urls", URLS, "etcd_http_listen"),
     _translated("advertise-client-urls", URLS, "etcd_advertise", default="http://localhost:2379"),
     _translated("listen-metrics-urls", URLS, "etcd_metrics_listen"),
     _translated("listen-peer-urls", URLS, "raft_listen",
@@ -149,6 +151,15 @@ _TRANSLATED_FLAGS = (
     _copied("key-file", PATH, "etcd_key_file", Scope.CLIENT_TLS),
     _copied("trusted-ca-file", PATH, "etcd_client_ca_file", Scope.CLIENT_TLS,
         "As in etcd, every TLS client then needs a certificate, even without `--client-cert-auth`."),
+    _copied("client-cert-auth", BOOL, "etcd_certificate_users", Scope.CLIENT_TLS, "Requires `--trusted-ca-file`."),
+    _copied("client-crl-file", PATH, "etcd_client_crl_file", Scope.CLIENT_TLS),
+    _copied("client-cert-allowed-hostname", LIST, "etcd_allowed_hostnames", Scope.CLIENT_TLS),
+    _copied("auto-tls", BOOL, "etcd_auto_tls", Scope.CLIENT_TLS),
+    _copied("cipher-suites", LIST, "tls_cipher_suites"),
+    _copied("tls-min-version", TEXT, "tls_min_version", default="TLS1.2"),
+    _copied("tls-max-version", TEXT, "tls_max_version"),
+    _copied("host-whitelist", LIST, "etcd_host_whitelist", default="*"),
+    _copied("enable-grpc-gateway", BOOL, "etcd_json_gateway", default="true"),
     _copied("peer-cert-file", PATH, "raft_cert_file", Scope.PEER_TLS),
     _copied("peer-key-file", PATH, "raft_key_file", Scope.PEER_TLS),
     _copied("peer-trusted-ca-file", PATH, "raft_ca_file", Scope.PEER_TLS),
@@ -179,18 +190,9 @@ _REJECTED_FLAGS = (
     _rejected("discovery-token", TEXT, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),
     _rejected("proxy", one_of("off", "readonly", "on"),
         "The v2 proxy is not implemented. Only `off` is accepted.", is_harmless=lambda mode: mode == "off"),
-    _rejected("host-whitelist", LIST,
-        "The `Host` header is not checked. Requests with an `Origin` header, which browsers add, are always rejected. "
-        "Only `*` is accepted.", is_harmless=lambda hosts: not hosts or "*" in hosts),
     _rejected("bcrypt-cost", UINT,
         f"Passwords are hashed with cost {BCRYPT_COST}. A higher value is rejected, and a lower value has no effect.",
         is_harmless=lambda cost: cost <= BCRYPT_COST),
-    *(_rejected(name, value_type, "No such setting exists.", scope=Scope.CLIENT_TLS) for name, value_type in (
-        ("client-crl-file", PATH), ("client-cert-allowed-hostname", LIST), ("auto-tls", BOOL), ("cipher-suites", LIST),
-        ("tls-max-version", TEXT),
-    )),
-    _rejected("tls-min-version", TEXT, "The minimum is TLS 1.2.", is_harmless=lambda version: version != "TLS1.3"),
-    _rejected("client-cert-auth", BOOL, "It follows `--trusted-ca-file`.", is_harmless=lambda _: True),
     _fixed_limit("max-request-bytes", UINT, MAX_REQUEST_BYTES),
     _fixed_limit("max-txn-ops", UINT, MAX_TXN_STEPS),
     _fixed_limit("max-concurrent-streams", UINT32, MAX_CONCURRENT_STREAMS),
@@ -207,7 +209,6 @@ _IGNORED_FLAGS = (
         {"client-cert-file": PATH, "client-key-file": PATH}),
     *_ignored("No certificate is stored that could expire.", {"self-signed-cert-validity": UINT}),
     *_ignored("Requests from web pages are always rejected.", {"cors": LIST}),
-    *_ignored("The JSON API is always served, with the access rules of the gRPC API.", {"enable-grpc-gateway": BOOL}),
     *_ignored("Every new cluster gets a random ID, and nodes reject the messages of other clusters.",
         {"initial-cluster-token": TEXT}),
     *_ignored("Pre-vote and the quorum check of membership changes are always on.",
@@ -264,7 +265,7 @@ _IGNORED_FLAGS = (
         "cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force", "max-result-buffer",
         "max-retry-attempts", "peer-election-timeout", "peer-heartbeat-interval", "retry-interval", "snapshot",
         "test.coverprofile", "test.outputdir", "v", "vv",
-    ), TEXT)),
+    ), OBSOLETE)),
 )
 
 _CURRENT_NAME_BY_FORMER_NAME = {"log-output": "log-outputs"} | {f"experimental-{name}": name for name in (

@@ -16,7 +16,6 @@ from danube_raft.config.variables import closest_name
 from danube_raft.errors import ConfigInvalid
 
 from .flags import FLAGS, Flag
-from .values import BOOL
 
 VARIABLE_PREFIX = "ETCD_"
 CONFIG_FILE_VARIABLE = "ETCD_CONFIG_FILE"
@@ -79,9 +78,9 @@ def parse_command_line(arguments: Sequence[str]) -> EtcdOptions:
             hint = f"; did you mean --{suggestion}?" if suggestion else ""
             raise FlagSyntaxError(f"flag provided but not defined: -{name}{hint}")
         if not equals_sign:
-            if flag.type is not BOOL and not remaining:
+            if not flag.type.is_switch and not remaining:
                 raise FlagSyntaxError(f"flag needs an argument: -{name}")
-            text = "true" if flag.type is BOOL else remaining.pop(0)
+            text = "true" if flag.type.is_switch else remaining.pop(0)
         try:
             options.assign(flag, text, f"--{name}")
         except ValueError as error:

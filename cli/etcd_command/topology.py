@@ -27,17 +27,12 @@ ROUTE_TABLE = Path("/proc/net/route")
 def translate_client_urls(options: EtcdOptions) -> dict[str, Any]:
     """Return the settings for the client and metrics URLs. Raises ConfigInvalid."""
     listen_urls = _listen_urls(options, "listen-client-urls")
-    http_urls = _listen_urls(options, "listen-client-http-urls")
     lacks_advertised_urls = "listen-client-urls" in options.values and "advertise-client-urls" not in options.values
     if lacks_advertised_urls and not options.is_from_file:
         raise ConfigInvalid("--advertise-client-urls is required when --listen-client-urls is set explicitly")
-    if http_urls and options.values.get("enable-grpc-gateway") is False:
-        raise ConfigInvalid(
-            f"{options.origin('listen-client-http-urls')} would serve the keys although the JSON gateway is disabled: "
-            "use --listen-metrics-urls instead"
-        )
     return {
-        "etcd_listen": _join((*listen_urls, *http_urls)),
+        "etcd_listen": _join(listen_urls),
+        "etcd_http_listen": _join(_listen_urls(options, "listen-client-http-urls")),
         "etcd_advertise": _join(_advertised_urls(options, "advertise-client-urls", listen_urls)),
         "etcd_metrics_listen": _join(_listen_urls(options, "listen-metrics-urls")),
     }

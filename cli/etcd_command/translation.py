@@ -12,7 +12,6 @@ from collections.abc import Collection
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
-from danube_raft.config.settings import setting_descriptions
 from danube_raft.config.values import expand_path
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage.data_dir import DataDir
@@ -48,10 +47,6 @@ def build_config(options: EtcdOptions) -> Config:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
             options.warnings.append(f"{options.origin(name)} is overridden by the environment variable {variable}")
-    if "etcd_access_rules" not in setting_descriptions():
-        for name in ("etcd_listen", "etcd_advertise"):
-            settings[name] = settings[name].split(",")[0].partition("://")[2]
-        del settings["etcd_access_rules"], settings["etcd_metrics_listen"]
     return load(os.environ.get(f"{ENV_PREFIX}CONFIG") or None, base_values={"data_dir": data_dir, **settings})
 
 
@@ -67,12 +62,13 @@ def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
     """Return the value of each setting that the options determine, except `data_dir`. Raises ConfigInvalid."""
     scopes = _active_scopes(options, is_new_member)
     _check_rejected_flags(options, scopes)
+    _check_certificate_flags(options, scopes)
     _warn_about_ignored_flags(options, scopes)
     settings = {
         **FIXED_SETTINGS,
         **translate_client_urls(options),
         **translate_peer_urls(options, is_new_member),
-        **_translate_tls(options, scopes),
+        **_copy_flags(options, scopes),
         **_translate_timing(options),
         **_translate_quota(options),
         **_translate_compaction(options),
@@ -90,8 +86,10 @@ def name_flags_in_error(options: EtcdOptions, message: str) -> str:
     for setting in dict.fromkeys(re.findall(r"\b[a-z]+(?:_[a-z]+)+\b", message)):
         flag_names = [flag.name for flag in FLAGS.values() if flag.setting == setting and not flag.current_name]
         specified_names = [name for name in flag_names if name in options.values]
-        if flag_names and setting in setting_descriptions() and ENV_PREFIX + setting.upper() not in os.environ:
-            sources.append(f"{setting} comes from {' and '.join(map(options.origin, specified_names or flag_names[:1]))}")
+        if flag_names and ENV_PREFIX + setting.upper() not in os.environ:
+            sources.append(
+                f"{setting} comes from {' and '.join(map(options.origin, specified_names or flag_names[:1]))}"
+            )
     return f"{message} [{'; '.join(sources)}]" if sources else message
 
 
@@ -129,17 +127,24 @@ def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -
             options.warnings.append(f"{origin} is ignored, as in etcd, because no {kind} URL uses TLS")
 
 
-def _translate_tls(options: EtcdOptions, scopes: Collection[Scope]) -> dict[str, Any]:
-    """Copy the TLS flags that are in scope. Raises ConfigInvalid if a TLS URL would lack its certificate."""
+def _check_certificate_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
     for scope, prefix, kind in ((Scope.CLIENT_TLS, "", "client"), (Scope.PEER_TLS, "peer-", "peer")):
-        has_certificate = options[f"{prefix}cert-file"] and options[f"{prefix}key-file"]
-        may_generate = options.values.get(f"{prefix}auto-tls") and not options[f"{prefix}cert-file"]
-        if scope in scopes and not has_certificate and not may_generate:
+        files = options[f"{prefix}cert-file"], options[f"{prefix}key-file"]
+        if scope in scopes and not all(files) and (any(files) or not options[f"{prefix}auto-tls"]):
             raise ConfigInvalid(f"a {kind} URL uses TLS, which requires --{prefix}cert-file and --{prefix}key-file")
-    return {
+    if Scope.CLIENT_TLS in scopes and options["client-cert-auth"] and not options["trusted-ca-file"]:
+        raise ConfigInvalid(
+            f"{options.origin('client-cert-auth')} requires --trusted-ca-file, because any public CA could otherwise "
+            "issue the certificate of a user"
+        )
+
+
+def _copy_flags(options: EtcdOptions, scopes: Collection[Scope]) -> dict[str, Any]:
+    """Of these settings, only `etcd_certificate_users` has another default than its flag."""
+    return {"etcd_certificate_users": False} | {
         flag.setting: ",".join(value) if flag.type is LIST else value
         for name, value in options.values.items()
-        if (flag := FLAGS[name]).is_copied and flag.scope in scopes
+        if (flag := FLAGS[name]).is_copied and flag.scope in scopes and value != flag.type.parse(flag.default)
     }
 
 

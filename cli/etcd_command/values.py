@@ -29,6 +29,8 @@ class ValueType(NamedTuple):
 
     placeholder: str
     parse: Callable[[str], Any]
+    is_switch: bool = False
+    """Whether the flag may stand alone. Its value then follows only an equals sign, never a space."""
 
 
 class Url(NamedTuple):
@@ -148,7 +150,8 @@ def gates(*known_gates: str) -> ValueType:
     return ValueType("GATE=BOOL,...", parse)
 
 
-BOOL = ValueType("", parse_bool)
+BOOL = ValueType("", parse_bool, is_switch=True)
+OBSOLETE = ValueType("", str, is_switch=True)
 TEXT = ValueType("TEXT", str)
 PATH = ValueType("PATH", str)
 LIST = ValueType("LIST", _parse_list)

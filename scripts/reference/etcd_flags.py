@@ -25,8 +25,9 @@ As in etcd, `--initial-cluster` must list `--name` with its advertised peer URLs
 member, and TLS flags apply only if a listen URL uses TLS."""  # noqa: E501 -- a table row is one line
 EXIT_CODES = """\
 The exit code is 2 for a malformed flag and 1 for an invalid configuration, as in etcd. A running node has
-[its own exit codes](../guides/command-line.md#exit-codes), and exits with 0 after SIGTERM or SIGINT. `--version` prints etcd's
-format, followed by a line that names danube-raft and its version. The first line is:"""
+[its own exit codes](../guides/command-line.md#exit-codes), and exits with 0 after SIGTERM or SIGINT.
+
+`--version` prints etcd's four lines, followed by a line that names danube-raft and its version. The first line is:"""
 EXPLANATIONS = {
     Treatment.TRANSLATED: "An error about a setting names the flag that determined it.",
     Treatment.REJECTED: "The command exits with the reason. An empty value and `false` are accepted.",
