@@ -1,7 +1,8 @@
 """The entry point of `danube-raft-etcd`. It behaves the same under any name, such as a link called `etcd`.
 
 As in etcd, the exit code is 2 for a malformed flag and 1 for an invalid configuration. Once the node starts, the exit
-codes and the reactions to signals are those of `danube-raft node start`.
+codes and the reactions to signals are those of `danube-raft node start`, except that a removed member exits with 0 like
+etcd, because `Restart=on-failure` would otherwise restart it forever.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.errors import ConfigInvalid, Fatal, RemovedFromCluster
 from danube_raft.node.system import logs
 from danube_raft.node.system.inherited import reset_inherited_state
 
@@ -67,7 +68,8 @@ def _run(arguments: Sequence[str]) -> int:
         log.warning("%s", warning)
     from danube_raft.node.start import run
 
-    return run(config, partial(name_flags_in_error, options))
+    exit_code = run(config, partial(name_flags_in_error, options))
+    return 0 if exit_code == RemovedFromCluster.exit_code else exit_code
 
 
 def read_options(arguments: Sequence[str]) -> EtcdOptions:

@@ -19,9 +19,9 @@ COMMAND = (sys.executable, "-m", "danube_raft_cli.etcd_command")
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "DANUBE_RAFT_"))}
 
 
-def run(directory, *arguments):
+def run(directory, *arguments, command=COMMAND):
     return subprocess.run(
-        [*COMMAND, *arguments], cwd=directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=60, check=False
+        [*command, *arguments], cwd=directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=60, check=False
     )
 
 
@@ -69,6 +69,16 @@ def test_bad_flag_exits_with_etcds_code_and_creates_nothing(tmp_path, argument, 
     completed = run(tmp_path, *url_flags(*free_ports(2)), argument)
     assert (completed.returncode, list(tmp_path.iterdir())) == (code, [])
     assert message in completed.stderr
+
+
+def test_removed_member_exits_with_0_like_etcd(tmp_path):
+    script = (
+        "from danube_raft import errors; from danube_raft.node import start\n"
+        "def serve(config): raise errors.RemovedFromCluster('this node was removed')\n"
+        "start.serve = serve; from danube_raft_cli.etcd_command.main import main; main()"
+    )
+    completed = run(tmp_path, *url_flags(*free_ports(2)), command=(sys.executable, "-c", script))
+    assert (completed.returncode, completed.stderr) == (0, "error: this node was removed\n")
 
 
 def test_busy_peer_port_error_names_the_flag(tmp_path):
