@@ -49,7 +49,7 @@ class ProbeReceived(OtherProtocol):
     """The other end only tests whether etcd is running."""
 
 
-class Channel:
+class PeerChannel:
     """Sends and receives the messages of key delivery. Only `dial` and `accept` create it."""
 
     def __init__(self, connection: TlsStream) -> None:
@@ -85,22 +85,22 @@ def connect(address: str) -> socket.socket:
 
 
 @contextmanager
-def dial(config: Config, address: str) -> Iterator[Channel]:
+def dial(config: Config, address: str) -> Iterator[PeerChannel]:
     """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors(), connect(address) as tcp_connection:
         context = build_peer_context(config, is_listener=False)
         connection = TlsStream(tcp_connection, context, parse_host(address), IO_TIMEOUT_S)
         _verify_other_end(config, connection, "")
-        yield Channel(connection)
+        yield PeerChannel(connection)
 
 
 @contextmanager
-def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Iterator[Channel]:
+def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Iterator[PeerChannel]:
     """Serve TLS on an accepted connection. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors():
         connection = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
         _verify_other_end(config, connection, "" if config.raft_skip_client_san else source_ip)
-        yield Channel(connection)
+        yield PeerChannel(connection)
 
 
 @contextmanager

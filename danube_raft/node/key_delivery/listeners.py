@@ -29,7 +29,10 @@ RESPONSE_MAX_BYTES = 4_096
 class ListenerKind(Enum):
     """What listens at an address. The value describes it."""
 
-    NODE_WITH_KEY = "it has a cluster key, and delivers it only to members and to addresses that were added"
+    NODE_WITH_KEY = (
+        "it has a cluster key, and delivers it only to members and to addresses that were added with "
+        "`danube-raft members add` or `etcdctl member add`"
+    )
     NODE_WITHOUT_KEY = (
         "it runs without peer certificates; to enable them, stop all nodes and start all of them with certificates"
     )
