@@ -236,12 +236,29 @@ def _reject_if_cluster_has_leader(config: Config) -> None:
     from danube_raft.node.boot import read_cluster_keys
     from danube_raft.node.transport.peer_probe import probe_seeds
 
-    for address, seed_info in probe_seeds(config, read_cluster_keys(config), SEED_PROBE_TIMEOUT_MS).items():
+    cluster_keys = read_cluster_keys(config)
+    if config.has_key_delivery and not cluster_keys:
+        _reject_if_seed_runs_with_key(config)
+        return
+    for address, seed_info in probe_seeds(config, cluster_keys, SEED_PROBE_TIMEOUT_MS).items():
         if seed_info.initialised and seed_info.leader_id:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
                 "cluster, move its data directory away and start the node, which logs the command that adds it. To "
                 "replace that cluster with this state, stop all its nodes first"
+            )
+
+
+def _reject_if_seed_runs_with_key(config: Config) -> None:
+    """Raise ConfigInvalid if a seed node is running, because only the cluster key could show that it has no leader."""
+    from danube_raft.errors import ConfigInvalid
+    from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+
+    for address in config.seed_nodes:
+        if address != config.raft_address and identify_listener(config, address) is ListenerKind.NODE_WITH_KEY:
+            raise ConfigInvalid(
+                f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
+                "stop all its nodes first"
             )
 
 

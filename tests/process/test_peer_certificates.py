@@ -104,6 +104,9 @@ def test_running_cluster_delivers_key_only_to_an_added_address(tmp_path, ca):
         joiner.spawn()
         cluster.until(lambda: joiner.count_in_log("waiting for the cluster key.*were added"), "the reason to wait")
         assert not (joiner.data_dir / "cluster.key").exists()
+        addresses = ("--raft-listen", joiner.raft_endpoint, *joiner_arguments)
+        recovery = joiner.run("node", "recover", "--data-dir", str(tmp_path / "recovered"), *addresses)
+        assert "stop all its nodes first" in recovery.stderr
         founders[0].run("members", "add", joiner.raft_endpoint, "--data-dir", str(founders[0].data_dir), check=True)
         joiner.await_ready()
         await_voters(cluster, cluster.nodes)

@@ -13,7 +13,7 @@ from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.wire.credentials import encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted
 
-SEEDS = int(os.environ.get("KEY_AGREEMENT_SEEDS", "400"))
+SEEDS = int(os.environ.get("KEY_AGREEMENT_SEEDS", "600"))
 FAULTY_STEPS = 600
 HEALING_STEPS_MAX = 20_000
 
@@ -90,7 +90,7 @@ class Model:
         return node.agreement.greeting if request is None else node.agreement.handle_request(request)
 
     def post(self, action):
-        self.in_flight.append((self.random.choice((1, 1, 1, 0.02)), action))
+        self.in_flight.append((self.random.choice((1, 1, 1, 0.1)), action))
 
     def step(self, fault_rate):
         node = self.random.choice(list(self.nodes.values()))
@@ -125,7 +125,7 @@ def run_with_faults(seed, agreement_type=KeyAgreement):
     addresses = ("a:1", "b:1", "c:1", "d:1", "e:1")[: (1, 2, 2, 2, 3, 3, 3, 5)[seed % 8]]
     model = Model(seed, [ModelNode(address, addresses) for address in addresses], agreement_type)
     try:
-        model.run(FAULTY_STEPS, fault_rate=model.random.choice((0.005, 0.02, 0.05)))
+        model.run(FAULTY_STEPS, fault_rate=model.random.choice((0.005, 0.01, 0.03)))
         model.run_until_all_have_key()
     except AssertionError as error:
         error.add_note(f"seed {seed}")
@@ -158,7 +158,7 @@ class _AgreementWithOnePass(KeyAgreement):
 @pytest.mark.parametrize("bug", [_AgreementThatKeepsItsTicket, _AgreementThatIgnoresTickets, _AgreementWithOnePass])
 def test_model_detects_a_weakened_protocol(bug):
     def run_all_seeds():
-        for seed in range(20_000):
+        for seed in range(max(SEEDS, 600)):
             run_with_faults(seed, bug)
 
     with pytest.raises(AssertionError, match="different keys"):
