@@ -19,7 +19,8 @@ from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire.key_delivery import PROBE_ALPN_PROTOCOL
 
 _ZMTP_FIRST_BYTE = b"\xff"
-_ZMTP_SIGNATURE_AND_VERSION = _ZMTP_FIRST_BYTE + bytes(8) + b"\x7f\x03"
+_ZMTP_SIGNATURE_AND_VERSION = _ZMTP_FIRST_BYTE + bytes(8) + b"\x7f\x03\n"
+"""The last byte is the minor version to ZeroMQ, and makes an HTTP server respond instead of waiting."""
 _ZMTP_MECHANISM = slice(12, 17)
 """Where a ZeroMQ greeting names its security mechanism (RFC 23)."""
 _ETCD_VERSION_REQUEST = b"GET /version HTTP/1.0\r\n\r\n"
