@@ -6,6 +6,7 @@ import ssl
 from pathlib import Path
 
 from danube_raft.config.settings import Config
+from danube_raft.config.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL
 from danube_raft.wire.x509 import parse_revoked_serials
@@ -17,10 +18,10 @@ _ANONYMOUS_CIPHERS = "AECDH-AES256-SHA:@SECLEVEL=0"
 def build_peer_context(config: Config, *, is_listener: bool) -> ssl.SSLContext:
     """Load the files into a context that requires a certificate of the other end. Raises ConfigInvalid."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_listener else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    restrict_context(context, config)
     context.set_alpn_protocols([ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL] if is_listener else [ALPN_PROTOCOL])
     if not config.raft_cert_file:
-        _allow_only_anonymous_ciphers(context)
+        _allow_only_anonymous_ciphers(context, config)
         return context
     load_own_certificate(context, config, is_listener=is_listener)
     context.verify_mode = ssl.CERT_REQUIRED
@@ -37,7 +38,12 @@ def build_peer_context(config: Config, *, is_listener: bool) -> ssl.SSLContext:
     return context
 
 
-def _allow_only_anonymous_ciphers(context: ssl.SSLContext) -> None:
+def _allow_only_anonymous_ciphers(context: ssl.SSLContext, config: Config) -> None:
+    if config.tls_cipher_suites or context.minimum_version > ssl.TLSVersion.TLSv1_2:
+        raise ConfigInvalid(
+            "raft_auto_tls uses an anonymous cipher suite of TLS 1.2, which tls_cipher_suites or tls_min_version "
+            "excludes: set raft_cert_file, or remove that restriction"
+        )
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     try:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from danube_raft.config import Config
+from danube_raft.config.peer_urls import check_can_start_empty
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
 from danube_raft.node.key_delivery.sender import KeySender
 from danube_raft.node.key_delivery.throttled_log import log
@@ -36,9 +37,11 @@ def start_key_delivery(
     _warn_about_weak_authentication(config)
     identity = data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
-    addresses = config.seed_nodes
     if identity.cluster_id:
         addresses = () if has_delivered_keys(data_dir.path) else _list_member_addresses(config, data_dir, identity)
+    else:
+        check_can_start_empty(config)
+        addresses = config.seed_nodes
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
     keys = await_cluster_keys(
         config, data_dir.path, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait

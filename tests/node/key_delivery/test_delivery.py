@@ -58,6 +58,9 @@ def certificates(tmp_path_factory):
         "checks CN": good | {"raft_allowed_cns": "x, good"},
         "checks hostname": good | {"raft_allowed_hostnames": "A.peers.test"},
         "checks deep hostname": good | {"raft_allowed_hostnames": "a.b.peers.test"},
+        "TLS 1.3": good | {"tls_min_version": "TLS1.3"},
+        "AES": good | {"tls_max_version": "TLS1.2", "tls_cipher_suites": "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"},
+        "ChaCha": good | {"tls_cipher_suites": "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"},
         "skips SAN": good | {"raft_skip_client_san": True},
         "system CAs": good | {"raft_ca_file": ""},
     }
@@ -112,6 +115,7 @@ def logged(caplog, prefix):
         ("checks CN", "checks CN"),
         ("wildcard", "checks hostname"),
         ("auto", "auto"),
+        ("AES", "good"),
     ],
 )
 def test_acceptable_certificates_deliver_the_keys(tmp_path, certificates, sender_name, receiver_name):
@@ -164,8 +168,11 @@ def test_rejected_certificate_gets_no_key_and_both_ends_log(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize(("sender_name", "receiver_name"), [("auto", "good"), ("good", "auto")])
-def test_auto_tls_exchanges_no_key_with_certificates(tmp_path, certificates, sender_name, receiver_name):
+@pytest.mark.parametrize(
+    ("sender_name", "receiver_name"),
+    [("auto", "good"), ("good", "auto"), ("AES", "TLS 1.3"), ("TLS 1.3", "AES"), ("AES", "ChaCha"), ("ChaCha", "AES")],
+)
+def test_incompatible_tls_settings_exchange_no_key(tmp_path, certificates, sender_name, receiver_name):
     with (
         waiting_node(tmp_path, certificates[receiver_name]) as (address, keys),
         sending_node(certificates[sender_name], address) as key_sender,
@@ -299,6 +306,20 @@ def test_log_limits_repeated_and_varying_failures(caplog, monkeypatch):
 def test_unusable_certificate_settings_are_rejected(certificates, changes, message):
     with pytest.raises(ConfigInvalid, match=message):
         validate_config(replace(Config(**certificates["good"]), **changes))
+
+
+@pytest.mark.parametrize(
+    "restriction", [{"tls_min_version": "TLS1.3"}, {"tls_cipher_suites": "TLS_AES_128_GCM_SHA256"}]
+)
+def test_auto_tls_rejects_a_policy_that_it_cannot_meet(restriction):
+    with pytest.raises(ConfigInvalid, match="anonymous cipher suite"):
+        validate_config(Config(raft_auto_tls=True, **restriction))
+
+
+def test_joiner_without_seeds_fails_instead_of_waiting(tmp_path, certificates):
+    with pytest.raises(ConfigInvalid, match="may_bootstrap"):
+        embedded_node(tmp_path, may_bootstrap=False, **certificates["good"]).start()
+    assert not read_delivered_keys(tmp_path)
 
 
 def mutations(data, seed):
