@@ -24,6 +24,7 @@ _ZMTP_SIGNATURE_AND_VERSION = _ZMTP_FIRST_BYTE + bytes(8) + b"\x7f\x03\n"
 _ZMTP_MECHANISM = slice(12, 17)
 """Where a ZeroMQ greeting names its security mechanism (RFC 23)."""
 _ETCD_VERSION_REQUEST = b"GET /version HTTP/1.0\r\n\r\n"
+_ETCD_VERSION_MARKER = b'"etcdserver"'
 RESPONSE_MAX_BYTES = 4_096
 
 
@@ -57,7 +58,7 @@ def is_etcd_running(config: Config, address: str) -> bool:
         with suppress(ConfigInvalid):
             load_own_certificate(context, config, is_listener=False)
     return any(
-        b'"etcdserver"' in _fetch(address, _ETCD_VERSION_REQUEST, RESPONSE_MAX_BYTES, tls_context)
+        _ETCD_VERSION_MARKER in _fetch(address, _ETCD_VERSION_REQUEST, RESPONSE_MAX_BYTES, tls_context)
         for tls_context in ((context, None) if config.has_key_delivery else (None, context))
     )
 
@@ -72,4 +73,7 @@ def _fetch(address: str, request: bytes, max_bytes: int, context: ssl.SSLContext
         connection.sendall(request)
         while len(response) < max_bytes and (chunk := connection.recv(max_bytes - len(response))):
             response += chunk
+            # etcd may keep the connection open after its response.
+            if _ETCD_VERSION_MARKER in response:
+                break
     return response
