@@ -140,10 +140,15 @@ class DataDir(LockedDir):
         with self._convert_errors("open it"):
             return not any(exists(self.path / name) for name in (*_STATE_FILES, RECOVERY_STAGING_DIR))
 
+    def has_log(self) -> bool:
+        """Whether the node has a log. Creates nothing, and needs no lock."""
+        with self._convert_errors("open it"):
+            return exists(self.log_path)
+
     def has_store(self) -> bool:
         """Whether the node has a log or belongs to a cluster. A node that still waits for its seeds has neither."""
         with self._convert_errors("open it"):
-            return exists(self.log_path) or self.last_known_identity() is not None
+            return self.has_log() or self.last_known_identity() is not None
 
     def etcd_member_dir(self) -> Path | None:
         """Return etcd's directory `member` if it is the data directory, or at most two levels below. Needs no lock."""

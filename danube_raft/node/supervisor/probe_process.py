@@ -21,7 +21,7 @@ class ProbeProcess:
         if not config.etcd_metrics_listen:
             return
         data_dir = DataDir(config.data_dir)
-        if data_dir.has_store() or not (has_other_seeds(config) or data_dir.etcd_member_dir()):
+        if data_dir.has_log() or not (has_other_seeds(config) or data_dir.etcd_member_dir()):
             return
         # The node can start without this process, so a failure to spawn it is no error.
         with suppress(OSError):
