@@ -32,7 +32,7 @@ MAY_IMPORT = {
     "client": {"wire", "net", "errors", "client", "__init__"},
     "grpc": {"grpc"},
     "etcd_file": BASE_PACKAGES | {"kv", "etcd_file"},
-    "node": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "grpc", "etcd_file", "node"},
+    "node": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "grpc", "etcd_file", "offline", "node"},
     "embed": {"errors", "config", "wire", "client", "node"},
     "offline": BASE_PACKAGES | {"storage", "kv", "etcd_file", "offline"},
     "__init__": {"node", "client", "errors", "config", "wire", "version"},

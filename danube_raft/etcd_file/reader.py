@@ -48,6 +48,12 @@ MAX_PUT_KEY_AND_VALUE_BYTES: Final = MAX_REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put, together with the other fields of the request."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
+NO_CHECKSUM_WARNING: Final = (
+    "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
+    "even after a clean shutdown, because other members may have continued without it, and after a crash "
+    "its last writes are only in the WAL. Use `etcdctl snapshot save`, or stop all members cleanly and "
+    "use the file for which `danube-raft snapshot status` shows the highest index"
+)
 
 
 class EtcdFile(NamedTuple):
@@ -163,12 +169,7 @@ class _MachineBuilder:
 
     def _warn_about_file_integrity(self) -> None:
         if not self._file.sha256:
-            self._warnings.append(
-                "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
-                "even after a clean shutdown, because other members may have continued without it, and after a crash "
-                "its last writes are only in the WAL. Use `etcdctl snapshot save`, or stop all members cleanly and "
-                "use the file for which `danube-raft snapshot status` shows the highest index"
-            )
+            self._warnings.append(NO_CHECKSUM_WARNING)
         if not self._file.has_both_meta_pages:
             self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
         if any(self._file.items(buckets.ALARMS)):
@@ -292,7 +293,8 @@ class _MachineBuilder:
             raise NoSpace(
                 f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
                 f"{self._max_state_bytes}; specify a larger `quota_bytes` (at most {MAX_QUOTA_BYTES >> 30} GiB) for "
-                "`danube-raft node recover`, or delete keys in etcd and take another snapshot"
+                "`danube-raft node recover`, or delete keys in etcd and take another snapshot",
+                machine.state_bytes,
             )
         if history.compaction_revision > compaction_revision:
             self._warnings.append(

@@ -9,6 +9,9 @@
    through the bootstrap phase (`bootstrap/handler.py`).
 4. The supervisor starts the three core processes, and restarts them when one fails.
 
+With `convert_etcd_data`, a node that finds etcd's data first runs steps 1 to 3 in a staging directory
+(`bootstrap/conversion/`), and every node keeps etcd from starting on its store (`storage/etcd_fence.py`).
+
 Every step can be interrupted at any point; the next start repeats it.
 """
 
@@ -23,6 +26,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +60,9 @@ from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
+from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
+from danube_raft.storage.etcd_fence import fence_store
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
@@ -76,7 +82,8 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     """
     data_dir = DataDir(config.data_dir)
     etcd_member_dir = data_dir.etcd_member_dir()
-    # This check precedes the lock, so that nothing is created in etcd's directory.
+    # These checks precede the lock, so that nothing is created in etcd's directory.
+    ConvertedDir(config.data_dir).check_can_serve()
     if etcd_member_dir is not None and data_dir.is_new():
         raise data_dir.etcd_data_error(etcd_member_dir)
     if config.expect_data:
@@ -180,6 +187,32 @@ def ensure_cluster(
     return True
 
 
+def _convert_etcd_data(
+    config: Config, stop_descriptors: tuple[int, ...], known_keys: tuple[ClusterKey, ...], systemd: Systemd
+) -> bool:
+    """Convert etcd's data, if the data directory has any. False if the node was stopped first. Raises Fatal."""
+    data_dir = ConvertedDir(config.data_dir)
+    if not data_dir.needs_conversion():
+        return True
+    # Imported lazily, because the supervisor would otherwise keep the state machine's modules in memory.
+    from danube_raft.node.bootstrap.conversion.phase import StartContext, convert_data_dir  # noqa: PLC0415
+
+    view = NodeView()
+
+    def show_wait_reason(wait_reason: Callable[[], str]) -> None:
+        view.wait_reason = wait_reason
+
+    provide_keys = partial(provide_cluster_keys, known_keys=known_keys, list_recipients=lambda: None, view=view)
+    systemd.notify_status("converting etcd's data")
+    with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
+        context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
+        data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
+        try:
+            return convert_data_dir(config, data_dir, context)
+        finally:
+            data_dir.release()
+
+
 def _check_port_is_free(setting_name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
     host, port = split_listen_address(setting_name, resolve_listen_address(address))
@@ -220,6 +253,8 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     check_backup_settings(config)
     cluster_keys = read_cluster_keys(config)
     probe_process = ProbeProcess(config)
+    if config.convert_etcd_data and not _convert_etcd_data(config, stop_descriptors, cluster_keys, systemd):
+        return stop_request.exit_code
     with locked_data_dir(config, inheritable=True) as data_dir:
         identity = data_dir.read_identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
@@ -242,6 +277,8 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         ):
             if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
                 probe_process.stop()
+                if config.convert_etcd_data:
+                    fence_store(data_dir.path)
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
                         config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd

@@ -221,15 +221,20 @@ def create_cluster(
             )
             new_dir.save_founding_record(FoundingRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms))
             identity = new_dir.join_cluster(cluster_id)
-            if state.continues_revisions:
-                _continue_etcd_revisions(state.machine, packed_configuration)
-            else:
-                relocate(state.machine, packed_configuration)
-            _write_snapshot(path, state, cluster_id)
-            _write_log(path, state, identity)
-            AuthMarker(path).write(state.machine.users.accounts.is_enabled)
+            write_store(path, state, identity, packed_configuration)
         finally:
             new_dir.release()
+
+
+def write_store(path: Path, state: SurvivingState, identity: SavedIdentity, configuration: bytes) -> None:
+    """Write the snapshot and the log with which a new cluster starts. `configuration` is packed. Raises DiskFailed."""
+    if state.continues_revisions:
+        _continue_etcd_revisions(state.machine, configuration)
+    else:
+        relocate(state.machine, configuration)
+    _write_snapshot(path, state, identity.cluster_id)
+    _write_log(path, state, identity)
+    AuthMarker(path).write(state.machine.users.accounts.is_enabled)
 
 
 def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:

@@ -13,6 +13,7 @@
     snapshots/      snapshots of the state machine (`snapshot_store.py`)
     recovered/      exists while `node recover` is incomplete (`recovered_dir.py`); prevents a node from starting
     set-aside/      files that the node no longer uses (`set_aside.py`)
+    member, fenced  keep etcd from starting here (`etcd_fence.py`); `converted_dir.py` lists the files of a conversion
 
 Reading a corrupt file raises Corrupt, as does a missing file if the other files show that it once existed. In that
 case, or if the log has lost data, the directory gets a new node ID (`assign_new_id`). Under the old ID the node could
@@ -63,7 +64,7 @@ SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
 ETCD_DATABASE = "snap/db"
 """The database file of etcd, relative to its directory `member`."""
-_STATE_FILES = frozenset(
+STATE_FILES = frozenset(
     name + suffix
     for name in (
         "identity.json",
@@ -78,7 +79,7 @@ _STATE_FILES = frozenset(
     for suffix in ("", ".tmp")
 )
 """The files that hold a node's persistent state. A directory without them is treated as new."""
-_KNOWN_DATA_DIR_ENTRIES = _STATE_FILES | {
+_KNOWN_DATA_DIR_ENTRIES = STATE_FILES | {
     "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR,
     cluster_key_file.FILE_NAME, f"{cluster_key_file.FILE_NAME}.tmp",
     SET_ASIDE, TEMP_DIR_NAME,
@@ -138,7 +139,7 @@ class DataDir(LockedDir):
     def is_new(self) -> bool:
         """Whether the directory holds no state of a node. Creates nothing, and needs no lock."""
         with self._convert_errors("open it"):
-            return not any(exists(self.path / name) for name in (*_STATE_FILES, RECOVERY_STAGING_DIR))
+            return not any(exists(self.path / name) for name in (*STATE_FILES, RECOVERY_STAGING_DIR))
 
     def has_log(self) -> bool:
         """Whether the node has a log. Creates nothing, and needs no lock."""
@@ -315,7 +316,7 @@ class DataDir(LockedDir):
     def set_aside(self) -> None:
         """Set aside all persistent node state, so that the directory counts as new. Durable on return."""
         with self._convert_errors("read it"):
-            state_file_names = {file.name for file in self.path.iterdir()} & _STATE_FILES
+            state_file_names = {file.name for file in self.path.iterdir()} & STATE_FILES
         # While any of the last three remains, `identity` does not mistake the directory for a new one.
         names_to_move_last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in state_file_names]
         set_aside(self.path, [*sorted(state_file_names.difference(names_to_move_last)), *names_to_move_last])

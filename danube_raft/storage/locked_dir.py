@@ -65,6 +65,11 @@ class LockedDir:
         self._node_addresses = ("", "")
 
     @property
+    def is_locked(self) -> bool:
+        """Whether this object holds the lock."""
+        return self._lock_fd is not None
+
+    @property
     def lock_fd(self) -> int:
         """File descriptor of the held lock, for child processes to inherit."""
         assert self._lock_fd is not None, "the data directory is not locked"

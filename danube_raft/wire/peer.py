@@ -276,6 +276,8 @@ class NodeInfo(NamedTuple):
     name: str = ""
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
+    conversion_offer: bytes = b""
+    """Set by a node that has started on a data directory of etcd (`node/bootstrap/conversion/offer.py`)."""
 
 
 class PrepareInit(NamedTuple):

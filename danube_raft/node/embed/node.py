@@ -45,7 +45,7 @@ class Node:
         """The effective settings of the node."""
         self._threaded_node: ThreadedNode | None = None
         if threads:
-            for name in ("etcd_listen", "backup_dir"):
+            for name in ("etcd_listen", "backup_dir", "convert_etcd_data"):
                 if getattr(self.config, name):
                     raise errors.ConfigInvalid(f"{name} requires a separate process: remove threads=True")
             # Imported lazily, because it requires Linux and clients import this module on every platform.

@@ -33,6 +33,10 @@ class Systemd:
         """Report that the node is serving."""
         self._must_resend_ready = not self._send("READY=1")
 
+    def extend_start_timeout(self, duration_ms: int) -> None:
+        """Keep systemd from ending the start within the next `duration_ms`."""
+        self._send(f"EXTEND_TIMEOUT_USEC={duration_ms * 1_000}")
+
     def notify_stopping(self) -> None:
         """Report that the node is shutting down."""
         self._send("STOPPING=1")

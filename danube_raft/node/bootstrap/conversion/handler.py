@@ -1,0 +1,362 @@
+"""The bootstrap of nodes that replace the members of a stopped etcd. `__init__.py` has the invariants.
+
+It differs from an ordinary bootstrap in how a plan comes about:
+
+- The members are those in the most advanced database. Every member that has ever started must respond. One that
+  responds without a directory of etcd becomes a reservation, like an unstarted member, and joins afterwards.
+- The initialiser is the *source*: the first voter whose database is complete. All nodes derive it from the same
+  reports, and agree only to its plan.
+- The source converts its database first, and requests the agreements afterwards. It abandons its plan when it restarts.
+- An agreement also ends if a node with a new ID and a report responds at the initialiser's address. The initialiser has
+  then either never fenced etcd, and so never completed the cluster, or an operator has returned it to etcd.
+
+A node that finds that the conversion cannot succeed keeps responding until the others have learned that too.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from danube_raft.config import SEEDS_MAX, Config
+from danube_raft.config.peer_urls import peer_url_address
+from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.etcd_file.completeness import decide_completeness
+from danube_raft.etcd_file.member_dir import MemberDirReport
+from danube_raft.etcd_file.membership import StoredMember
+from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter, fatal_error
+from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
+from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.storage.converted_dir import StagingDir
+from danube_raft.storage.data_dir import NODE_ID_LIMIT
+from danube_raft.wire import codec, peer
+from danube_raft.wire.entry import (
+    LEARNER,
+    VOTER,
+    Configuration,
+    EtcdMember,
+    FoundingRecord,
+    Member,
+    pack_configuration,
+    unpack_configuration,
+)
+
+POLL_INTERVAL_MS = 100
+EXIT_DELAY_MAX_MS = 15_000
+"""How long a node that has given up waits for the others to learn why."""
+GUIDE = "docs/guides/etcd-data.md"
+_RESTART_ETCD = (
+    "start etcd on all members, wait until `etcdctl endpoint status --cluster` shows the same index for all, and stop "
+    "them with SIGTERM"
+)
+
+log = logging.getLogger("danube_raft.conversion")
+
+
+class Participant(NamedTuple):
+    """A node with a directory of etcd."""
+
+    member: Member
+    offer: Offer
+    report: MemberDirReport
+
+    @property
+    def name(self) -> str:
+        """The member's name in etcd and its address, for messages."""
+        return f"{self.report.label} at {self.member.raft_addr}"
+
+
+class Plan(NamedTuple):
+    """This node's own plan, from the start of its converter."""
+
+    founding_record: FoundingRecord
+    converter: Converter
+
+
+class ConversionBootstrap(Bootstrap):
+    """Handler of the bootstrap phase on a directory of etcd. It is `done` when it has joined or `error` is set."""
+
+    def __init__(
+        self,
+        config: Config,
+        staging_dir: StagingDir,
+        offer: Offer,
+        start_converter: Callable[[ConversionTask], Converter],
+        on_converting: Callable[[int], None],
+        random_below: Callable[[int], int],
+        wall_clock_ms: Callable[[], int],
+    ) -> None:
+        """`on_converting` receives the size of the database, repeatedly while any member converts it."""
+        super().__init__(config, staging_dir, random_below, wall_clock_ms)
+        self.error: Fatal | None = None
+        self._staging_dir = staging_dir
+        self._offer = offer
+        self._report = MemberDirReport.unpack(offer.packed_report)
+        self._start_converter = start_converter
+        self._on_converting = on_converting
+        self._plan: Plan | None = None
+        self._source_id = 0
+        """The node whose plan this node accepts, because it has converted a complete database; 0 if there is none."""
+        self._exit_at = 0
+        self._abandon_plan()
+
+    def close(self) -> None:
+        """End the converter."""
+        plan, self._plan = self._plan, None
+        if plan is not None:
+            plan.converter.close()
+
+    def next_timer(self) -> int:
+        """The converter has no edge, so it is polled."""
+        return self._now + POLL_INTERVAL_MS
+
+    # ---------------------------------------------------------------- messages
+
+    def _node_info(self, nonce: int) -> peer.NodeInfo:
+        offer = self._offer
+        if self._plan is not None:
+            offer = offer._replace(progress=self._plan.converter.progress, revision=self._plan.converter.revision)
+        return super()._node_info(nonce)._replace(conversion_offer=codec.pack(offer))
+
+    def _describe_founding_conflict(self, requested_record: FoundingRecord) -> str | None:
+        if requested_record != self._founding_record and requested_record.initialiser != self._source_id:
+            return "it holds data of etcd, and has yet to see that the initiator has converted a complete copy"
+        return super()._describe_founding_conflict(requested_record)
+
+    def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:  # noqa: ARG002
+        return peer.PrepareInitReply(False, "it holds data of etcd: empty its data directory", message.cluster_id)
+
+    def _handle_node_info(self, info: peer.NodeInfo) -> None:
+        founding_record = self._founding_record
+        super()._handle_node_info(info)
+        if founding_record is None or self.done:
+            return
+        is_initialiser_replaced = bool(info.conversion_offer) and any(
+            member.node_id == founding_record.initialiser != info.node_id and member.raft_addr == info.raft_addr
+            for member in self._members
+            if member != self._own_member
+        )
+        if self._founding_record is None or is_initialiser_replaced:
+            self._discard_founding_record()
+
+    # ---------------------------------------------------------------- steps
+
+    def _advance_bootstrap(self, now: int) -> list[str]:
+        self._source_id = 0
+        if self.error is not None:
+            return self._await_exits(now)
+        founding_record = self._founding_record
+        if founding_record is not None and founding_record.initialiser != self._own_member.node_id:
+            return [self._describe_initialiser_wait(founding_record, now)]
+        if running_nodes := self._seeds.running_nodes(now):
+            self._abandon_plan()
+            return self._join_converted_cluster(running_nodes, now)
+        participants = self._list_participants(now)
+        for participant in participants:
+            if participant.offer.error_message:
+                return self._give_up(fatal_error(participant.offer.error_code, participant.offer.error_message), now)
+        etcd_members = decide_completeness(participant.report for participant in participants).members
+        removed_ids = {member_id for participant in participants for member_id in participant.report.removed_ids}
+        if self._report.member_id in removed_ids:
+            return self._give_up(ConfigInvalid(f"member {self._report.label} was removed from the etcd cluster"), now)
+        participants = [participant for participant in participants if participant.report.member_id not in removed_ids]
+        try:
+            self._check_members(etcd_members, participants)
+            if wait_reason := self._describe_missing_members(etcd_members, participants, now):
+                return [wait_reason]
+            source = _choose_source(participants)
+        except ConfigInvalid as error:
+            return self._fail(error, now)
+        if source.member == self._own_member:
+            return self._advance_plan(participants, now)
+        self._abandon_plan()
+        self._on_converting(source.offer.database_bytes)
+        if source.offer.revision:
+            self._source_id, self._staging_dir.converted_revision = source.member.node_id, source.offer.revision
+        return [f"member {source.name} is converting etcd's data: {source.offer.progress or 'starting'}"]
+
+    def _list_participants(self, now: int) -> list[Participant]:
+        """This node, and the seeds that have recently sent an offer."""
+        participants = {self._own_member.node_id: Participant(self._own_member, self._offer, self._report)}
+        for seed in self._seeds.others:
+            if (info := seed.info) is not None and seed.has_recent_reply(now):
+                with suppress(codec.Malformed):
+                    offer = unpack_offer(info.conversion_offer)
+                    member = Member(info.node_id, VOTER, info.raft_addr, info.client_addr, info.key)
+                    participants[info.node_id] = Participant(member, offer, MemberDirReport.unpack(offer.packed_report))
+        return [participants[node_id] for node_id in sorted(participants)]
+
+    def _check_members(self, etcd_members: tuple[StoredMember, ...], participants: list[Participant]) -> None:
+        """Raise ConfigInvalid if waiting cannot lead to reports from the members of one cluster."""
+        for participant in participants:
+            if participant.report.cluster_id != self._report.cluster_id:
+                raise ConfigInvalid(
+                    f"member {participant.name} holds data of etcd cluster {participant.report.cluster_id:x}, but "
+                    f"member {self._report.label} of cluster {self._report.cluster_id:x}. Check the data directory of "
+                    "each member. A snapshot must be restored on all members, with the same --initial-cluster"
+                )
+        members = _started_members(etcd_members)
+        known_ids = {member.member_id for member in _started_members(self._report.members)}
+        if len(members) > SEEDS_MAX:
+            raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {SEEDS_MAX}")
+        if unknown_members := [member for member in members if member.member_id not in known_ids]:
+            raise ConfigInvalid(
+                f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].name} "
+                f"joined: {_RESTART_ETCD}"
+            )
+
+    def _advance_plan(self, participants: list[Participant], now: int) -> list[str]:
+        """As the source, convert the database, and then request the agreements."""
+        # The plan lists learners as voters, because only the first snapshot determines a member's kind.
+        planned_members = pack_configuration(Configuration(tuple(participant.member for participant in participants)))
+        if self._plan is None or self._plan.founding_record.configuration != planned_members:
+            self._abandon_plan()
+            cluster_id, node_id = 1 + self._random_below(NODE_ID_LIMIT - 1), self._own_member.node_id
+            self._plan = Plan(
+                FoundingRecord(cluster_id, node_id, planned_members, self._wall_clock_ms()),
+                self._start_converter(_create_task(node_id, cluster_id, self._report, participants)),
+            )
+        founding_record, converter = self._plan
+        self._on_converting(self._offer.database_bytes)
+        if self._founding_record is None:
+            converter.poll()
+            if converter.error is not None:
+                return self._fail(converter.error, now)
+            if not converter.revision:
+                return [f"converting etcd's data: {converter.progress}"]
+            log.info("converted etcd's data at revision %d", converter.revision)
+            self._staging_dir.converted_revision = converter.revision
+            self._persist_founding_record(founding_record)
+        return self._collect_prepare_init_acks(now)
+
+    def _abandon_plan(self) -> None:
+        self.close()
+        if self._founding_record is not None and self._founding_record.initialiser == self._own_member.node_id:
+            self._discard_founding_record()
+
+    def _discard_founding_record(self) -> None:
+        self._staging_dir.discard_founding_record()
+        self._founding_record, self._members = None, ()
+
+    def _join_converted_cluster(self, running_nodes: list[peer.NodeInfo], now: int) -> list[str]:
+        """Join a cluster that already runs, if that cannot discard newer data of etcd.
+
+        A cluster with a leader has a majority behind its fences, so etcd cannot have had a quorum since the conversion.
+        """
+        info = max(running_nodes, key=lambda info: (bool(info.leader_id), info.configuration_index))
+        if not (info.leader_id and info.configuration_index):
+            reason = (
+                f"waiting for the cluster that already runs at {info.raft_addr} to have a leader. If the other members "
+                f"were returned to etcd, that node's store is outdated: return it to etcd too (see {GUIDE})"
+            )
+            return [reason]
+        is_same_cluster = unpack_configuration(info.configuration).etcd_cluster_id == self._report.cluster_id
+        if not is_same_cluster or self._report.initial_data_sha256:
+            error = ConfigInvalid(
+                f"the directory of {self._own_member.raft_addr} holds a restored snapshot or another cluster's data, "
+                f"but a cluster already runs at {info.raft_addr}. To restore, stop all nodes and restore the snapshot "
+                "on each. To join that cluster instead, move `member` out of the data directory"
+            )
+            return self._fail(error, now)
+        return self._join_running_cluster(running_nodes)
+
+    # ---------------------------------------------------------------- giving up
+
+    def _fail(self, error: Fatal, now: int) -> list[str]:
+        self._offer = self._offer._replace(error_code=error.code, error_message=error.message)
+        return self._give_up(error, now)
+
+    def _give_up(self, error: Fatal, now: int) -> list[str]:
+        self._abandon_plan()
+        self._offer = self._offer._replace(is_exiting=True)
+        self.error, self._exit_at = error, now + EXIT_DELAY_MAX_MS
+        return self._await_exits(now)
+
+    def _await_exits(self, now: int) -> list[str]:
+        participants = self._list_participants(now)
+        self.done = now >= self._exit_at or all(participant.offer.is_exiting for participant in participants)
+        return ["etcd's data cannot be converted: waiting for the other members to learn why"]
+
+    # ---------------------------------------------------------------- reasons for waiting
+
+    def _describe_missing_members(
+        self, etcd_members: tuple[StoredMember, ...], participants: list[Participant], now: int
+    ) -> str:
+        reporting_ids = {participant.report.member_id for participant in participants}
+        # Only a node without a cluster reports its feature level.
+        empty_node_addresses = {
+            seed.address
+            for seed in self._seeds.others
+            if seed.info
+            and seed.has_recent_reply(now)
+            and seed.info.feature_level > 1
+            and not seed.info.conversion_offer
+        }
+        missing_members = [
+            member
+            for member in _started_members(etcd_members)
+            if member.member_id not in reporting_ids and member_address(member) not in empty_node_addresses
+        ]
+        if not missing_members:
+            return ""
+        names = ", ".join(f"{member.name} at {member_address(member)}" for member in missing_members)
+        return (
+            f"waiting for all members of etcd before converting its data; missing: {names}. If a member is gone "
+            "permanently, stop the nodes, start etcd on the other members, and run "
+            f"`etcdctl member remove {missing_members[0].member_id:x}` (see {GUIDE})"
+        )
+
+    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:  # noqa: ARG002
+        address = next(member.raft_addr for member in self._members if member.node_id == founding_record.initialiser)
+        return (
+            f"waiting for {address} to start the cluster with the converted data. If that member or its data is gone "
+            f"permanently, return the other members to etcd (see {GUIDE})"
+        )
+
+
+def member_address(member: StoredMember) -> str:
+    """Return the Raft address of the node that replaces an etcd member; empty if it has no TCP peer URL."""
+    return next(filter(None, map(peer_url_address, member.peer_urls)), "")
+
+
+def _started_members(members: tuple[StoredMember, ...]) -> list[StoredMember]:
+    return [member for member in members if member.name]
+
+
+def _choose_source(participants: list[Participant]) -> Participant:
+    """Raises ConfigInvalid if no voter has a database that is provably complete."""
+    completeness = decide_completeness(participant.report for participant in participants)
+    participants_by_id = {participant.report.member_id: participant for participant in participants}
+    # A learner cannot be the source, because only the node with the first snapshot can become the first leader.
+    voter_ids = {member.member_id for member in completeness.members if not member.is_learner}
+    for member_id in completeness.complete_ids:
+        if member_id in voter_ids:
+            return participants_by_id[member_id]
+    raise ConfigInvalid(completeness.refusal or f"only a learner has a complete database: {_RESTART_ETCD}")
+
+
+def _create_task(
+    node_id: int, cluster_id: int, report: MemberDirReport, participants: list[Participant]
+) -> ConversionTask:
+    """Describe the new cluster. A member of etcd without a node becomes a reservation."""
+    nodes = {participant.report.member_id: participant.member for participant in participants}
+    members, rows = [], []
+    for member in report.members:
+        row = EtcdMember(member.member_id, 0, member.name, member.peer_urls, member.client_urls)
+        if (node := nodes.get(member.member_id)) is None:
+            rows.append(row._replace(joins_as_learner=member.is_learner))
+        else:
+            rows.append(row._replace(node_id=node.node_id))
+            members.append(node._replace(kind=LEARNER if member.is_learner else VOTER))
+    configuration = Configuration(tuple(members), etcd_members=tuple(rows), etcd_cluster_id=report.cluster_id)
+    exposed_names = [participant.name for participant in participants if not participant.offer.can_enable_auth]
+    return ConversionTask(
+        node_id,
+        cluster_id,
+        pack_configuration(configuration),
+        min((participant.offer.memory_limit_bytes, participant.name) for participant in participants),
+        min((participant.offer.spare_disk_bytes, participant.name) for participant in participants),
+        exposed_names[0] if exposed_names else "",
+    )

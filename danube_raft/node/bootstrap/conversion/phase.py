@@ -1,0 +1,175 @@
+"""The steps of one node that starts on a directory of etcd, before the ordinary start.
+
+The node locks etcd's database, inspects its files, and then obtains the cluster key and bootstraps in a staging
+directory, with etcd's members as its seeds. It ends in one of three ways:
+
+    joined              the staging directory becomes the node's data directory
+    failed or stopped   the directory is as it was, and etcd starts on it
+    bound               as before, but another node may complete the cluster, so the fence stays and the next start
+                        resumes
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from danube_raft.config import MIB, NEVER, Config, is_address, is_loopback, split_address
+from danube_raft.config.peer_urls import peer_url_addresses
+from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir, lock_member_dir
+from danube_raft.node.boot import read_node_keys
+from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
+from danube_raft.node.bootstrap.conversion.etcd_detector import EtcdDetector
+from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, member_address
+from danube_raft.node.bootstrap.conversion.offer import Offer
+from danube_raft.node.key_delivery.listeners import is_etcd_running
+from danube_raft.node.memory_budget import apply_limit_setting
+from danube_raft.node.system.host import read_memory_limit
+from danube_raft.node.transport.loop import Loop
+from danube_raft.node.transport.peers import bootstrap_endpoints
+from danube_raft.storage.converted_dir import ConvertedDir
+from danube_raft.storage.data_dir import DataDir
+from danube_raft.storage.disk_space import free_bytes
+from danube_raft.storage.files import convert_os_errors
+from danube_raft.wire.credentials import ClusterKey
+
+START_TIMEOUT_BASE_MS = 90_000
+START_TIMEOUT_PER_MIB_MS = 1_000
+"""After the conversion, the members must still load the state, which takes time in proportion to its size."""
+
+log = logging.getLogger("danube_raft.conversion")
+
+
+class StartContext(NamedTuple):
+    """What the conversion needs from the start of the node."""
+
+    stop_descriptors: tuple[int, ...]
+    provide_cluster_keys: Callable[
+        [Config, DataDir, tuple[int, ...]], AbstractContextManager[tuple[ClusterKey, ...] | None]
+    ]
+    show_wait_reason: Callable[[Callable[[], str]], None]
+    extend_start_timeout: Callable[[int], None]
+
+
+def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartContext) -> bool:
+    """Convert the locked directory. Returns False if the node was stopped first. Raises Fatal."""
+    try:
+        if data_dir.open_staging_dir():
+            with ExitStack() as etcd_lock:
+                log.info("inspecting etcd's data in %s", data_dir.member_dir)
+                context.extend_start_timeout(START_TIMEOUT_BASE_MS)
+                with convert_os_errors(data_dir.member_dir, "read"):
+                    etcd_lock.enter_context(lock_member_dir(data_dir.member_dir))
+                    report = inspect_member_dir(data_dir.member_dir)
+                if not _join_converted_cluster(config, data_dir, report, context):
+                    data_dir.roll_back()
+                    return False
+    except Fatal as error:
+        outcome = (
+            "Nothing was changed, and etcd can start on the directory"
+            if data_dir.roll_back()
+            else f"etcd's files are intact; {GUIDE} shows how to return to etcd"
+        )
+        raise type(error)(
+            f"cannot convert etcd's data in {data_dir.path}: {error.message.removesuffix('.')}. {outcome}"
+        ) from None
+    data_dir.install()
+    log.info("this node has replaced its etcd member, whose files are kept in %s", data_dir.member_dir)
+    return True
+
+
+def _join_converted_cluster(
+    config: Config, data_dir: ConvertedDir, report: MemberDirReport, context: StartContext
+) -> bool:
+    staging_dir = data_dir.staging_dir
+    other_addresses = _list_other_addresses(config, report)
+    config = replace(
+        config, data_dir=str(staging_dir.path), seed_nodes=(config.raft_address, *other_addresses), may_bootstrap=True
+    )
+    staging_dir.load_or_create_identity(secrets.randbelow)
+    with closing(EtcdDetector(other_addresses, partial(is_etcd_running, config))) as detector:
+        context = context._replace(stop_descriptors=(*context.stop_descriptors, detector.descriptor))
+        with context.provide_cluster_keys(config, staging_dir, context.stop_descriptors) as keys:
+            if keys is not None and _bootstrap(config, data_dir, report, keys, context):
+                return True
+        if detector.etcd_address:
+            raise ConfigInvalid(
+                f"etcd is still running at {detector.etcd_address}. A rolling swap is impossible, because etcd and "
+                "danube-raft cannot replicate to each other, and the data is complete only when no member accepts "
+                "writes. Stop etcd on all members first, and then start danube-raft on all of them"
+            )
+    return False
+
+
+def _list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, ...]:
+    """Return the addresses of the other members that have ever started. Raises ConfigInvalid."""
+    addresses = []
+    for member in report.members:
+        if member.member_id != report.member_id and member.name:
+            if not is_address(member_address(member)):
+                raise ConfigInvalid(
+                    f"member {member.name} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
+                    "set a URL with its host and port with `etcdctl member update`"
+                )
+            addresses.append(member_address(member))
+    own_urls = [url for member in report.members if member.member_id == report.member_id for url in member.peer_urls]
+    is_routable = is_address(config.raft_address) and not is_loopback(split_address("", config.raft_address)[0])
+    if addresses and own_urls and not is_routable and config.raft_address not in peer_url_addresses(own_urls):
+        raise ConfigInvalid(
+            f"this node advertises {config.raft_address}, but the other members know it as {own_urls[0]}: set "
+            "raft_advertise (etcd's --initial-advertise-peer-urls) accordingly"
+        )
+    return tuple(address for address in dict.fromkeys(addresses) if address != config.raft_address)
+
+
+def _bootstrap(
+    config: Config, data_dir: ConvertedDir, report: MemberDirReport, keys: tuple[ClusterKey, ...], context: StartContext
+) -> bool:
+    staging_dir = data_dir.staging_dir
+
+    def find_database() -> Path:
+        return data_dir.member_dir / "snap" / report.database_name
+
+    def start_converter(task: ConversionTask) -> Converter:
+        task = task._replace(database_path=str(find_database()), store_path=str(staging_dir.store_path))
+        return Converter(task._replace(quota_bytes=config.quota_bytes))
+
+    def extend_start_timeout(database_bytes: int) -> None:
+        context.extend_start_timeout(START_TIMEOUT_BASE_MS + database_bytes // MIB * START_TIMEOUT_PER_MIB_MS)
+
+    handler = ConversionBootstrap(
+        config,
+        staging_dir,
+        _create_offer(config, find_database(), report),
+        start_converter,
+        extend_start_timeout,
+        secrets.randbelow,
+        lambda: time.time_ns() // 1_000_000,
+    )
+    context.show_wait_reason(lambda: handler.wait_reason)
+    with closing(handler), bootstrap_endpoints(config, read_node_keys(keys, staging_dir)) as endpoints:
+        Loop(handler, endpoints, config, context.stop_descriptors).run()
+    if handler.error is not None:
+        raise handler.error
+    return handler.done
+
+
+def _create_offer(config: Config, database_path: Path, report: MemberDirReport) -> Offer:
+    memory_limit = apply_limit_setting(config, read_memory_limit())
+    with convert_os_errors(database_path, "read"):
+        database_bytes = database_path.stat().st_size
+    return Offer(
+        report.pack(),
+        database_bytes,
+        NEVER if memory_limit is None else memory_limit.limit_bytes,
+        free_bytes(database_path.parent) - config.low_space_bytes,
+        not config.is_exposed,
+    )
