@@ -197,13 +197,19 @@ class ConversionBootstrap(Bootstrap):
                     f"member {self._report.label} of cluster {self._report.cluster_id:x}. Check the data directory of "
                     "each member. A snapshot must be restored on all members, with the same --initial-cluster"
                 )
-        members = _started_members(etcd_members)
-        known_ids = {member.member_id for member in _started_members(self._report.members)}
+            if self._report.initial_data_sha256 and not participant.report.initial_data_sha256:
+                raise ConfigInvalid(
+                    f"the directory at {self._own_member.raft_addr} is from a restore, but that of member "
+                    f"{participant.name} is not. Restore the snapshot on all members. To keep the data of the others "
+                    "instead, move `member` out of the restored directory"
+                )
+        members = expected_members(etcd_members, self._report)
+        known_ids = {member.member_id for member in expected_members(self._report.members, self._report)}
         if len(members) > SEEDS_MAX:
             raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {SEEDS_MAX}")
         if unknown_members := [member for member in members if member.member_id not in known_ids]:
             raise ConfigInvalid(
-                f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].name} "
+                f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
                 f"joined: {_RESTART_ETCD}"
             )
 
@@ -296,12 +302,12 @@ class ConversionBootstrap(Bootstrap):
         }
         missing_members = [
             member
-            for member in _started_members(etcd_members)
+            for member in expected_members(etcd_members, self._report)
             if member.member_id not in reporting_ids and member_address(member) not in empty_node_addresses
         ]
         if not missing_members:
             return ""
-        names = ", ".join(f"{member.name} at {member_address(member)}" for member in missing_members)
+        names = ", ".join(f"{member.name or 'a member'} at {member_address(member)}" for member in missing_members)
         return (
             f"waiting for all members of etcd before converting its data; missing: {names}. If a member is gone "
             "permanently, stop the nodes, start etcd on the other members, and run "
@@ -321,8 +327,9 @@ def member_address(member: StoredMember) -> str:
     return next(filter(None, map(peer_url_address, member.peer_urls)), "")
 
 
-def _started_members(members: tuple[StoredMember, ...]) -> list[StoredMember]:
-    return [member for member in members if member.name]
+def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:
+    """Return the members that must respond: those that have ever started, or all after a restore, which drops names."""
+    return [member for member in members if member.name or own_report.initial_data_sha256]
 
 
 def _choose_source(participants: list[Participant]) -> Participant:

@@ -28,7 +28,7 @@ from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir
 from danube_raft.node.boot import read_node_keys
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.etcd_detector import EtcdDetector
-from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, member_address
+from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, expected_members, member_address
 from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.key_delivery.listeners import is_etcd_running
 from danube_raft.node.memory_budget import apply_limit_setting
@@ -110,13 +110,13 @@ def _join_converted_cluster(
 
 
 def _list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, ...]:
-    """Return the addresses of the other members that have ever started. Raises ConfigInvalid."""
+    """Return the addresses of the other members that must respond. Raises ConfigInvalid."""
     addresses = []
-    for member in report.members:
-        if member.member_id != report.member_id and member.name:
+    for member in expected_members(report.members, report):
+        if member.member_id != report.member_id:
             if not is_address(member_address(member)):
                 raise ConfigInvalid(
-                    f"member {member.name} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
+                    f"member {member.label} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
                     "set a URL with its host and port with `etcdctl member update`"
                 )
             addresses.append(member_address(member))
