@@ -24,6 +24,7 @@ def check_certificates(survey: Survey) -> list[Finding]:
         for expires_at_s, setting in (
             (diagnostics.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
             (diagnostics.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
+            (diagnostics.get("raft_certificate_expiry_seconds"), "raft_cert_file or raft_client_cert_file"),
         ):
             if expires_at_s is None:
                 continue

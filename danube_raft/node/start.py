@@ -145,7 +145,7 @@ def provide_cluster_keys(
     if sender is None:
         yield None
         return
-    status_view.key_delivery_error = sender.describe_failures
+    status_view.key_delivery_status = sender.report
     with closing(sender):
         yield sender.keys
 

@@ -410,8 +410,17 @@ class DroppedLogLines(TypedDict, total=False):
     """Unix time in milliseconds at which the node last dropped a log line; 0 if it has dropped none."""
 
 
+class KeyDeliveryStatus(TypedDict, total=False):
+    """The peer certificates of a node, and its deliveries of the cluster key."""
+
+    key_delivery_error: str
+    """Why the node cannot deliver the cluster key to other nodes; absent if no delivery is failing."""
+    raft_certificate_expiry_seconds: int
+    """Earliest expiry of the node's peer certificates, as Unix time in seconds; absent without a certificate."""
+
+
 class SupervisorDiagnostics(
-    DroppedLogLines, EtcdConnections, JobFailures, BackupStatus, CertificateStatus, total=False
+    DroppedLogLines, EtcdConnections, JobFailures, BackupStatus, CertificateStatus, KeyDeliveryStatus, total=False
 ):
     """The part of `diagnostics` that the supervisor provides."""
 
@@ -423,8 +432,6 @@ class SupervisorDiagnostics(
     """Unix time in milliseconds of the last restart; 0 if there was none."""
     etcd_unready: str
     """Why the etcd port keeps the node from being ready; empty if it does not."""
-    key_delivery_error: str
-    """Why the node cannot deliver the cluster key to other nodes; empty if no delivery is failing."""
 
 
 class HostDiagnostics(TypedDict, total=False):

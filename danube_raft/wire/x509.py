@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import ipaddress
 import re
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 _INTEGER_TAG, _SEQUENCE_TAG, _TIME_TAGS = 0x02, 0x30, (0x17, 0x18)
 _PEM_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
+_PEM_CERTIFICATE_PATTERN = re.compile(
+    rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
+)
+_DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 
 
 class DerElement(NamedTuple):
@@ -32,6 +38,28 @@ def split_der(der: bytes) -> list[DerElement]:
         elements.append(DerElement(tag, der[offset : offset + content_bytes]))
         offset += content_bytes
     return elements
+
+
+def earliest_expiry(pem: bytes) -> int | None:
+    """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
+    expiries = []
+    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
+        # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep a node from serving.
+        with contextlib.suppress(ValueError, IndexError):
+            expiries.append(_parse_certificate_expiry(base64.b64decode(body)))
+    return min(expiries, default=None)
+
+
+def _parse_certificate_expiry(certificate: bytes) -> int:
+    """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
+    certificate_element = split_der(certificate)[0]
+    tbs_certificate = split_der(certificate_element.content)[0]
+    fields = (element for element in split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
+    _serial, _algorithm, _issuer, validity, *_ = fields
+    _not_before, (tag, time), *_ = split_der(validity.content)
+    if tag == _UTC_TIME_TAG:
+        time = (b"19" if time >= b"50" else b"20") + time
+    return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:

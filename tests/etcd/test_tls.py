@@ -15,7 +15,8 @@ from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.grpc import listener
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.node.etcd.tls import Certificates, certificate_user, earliest_expiry
+from danube_raft.node.etcd.tls import Certificates, certificate_user
+from danube_raft.wire.x509 import earliest_expiry
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from real_cluster import RealCluster
 from real_node import run_command, until
 
 from danube_raft.errors import LeaseNotFound
-from danube_raft.wire.status import JobFailures, MemberStatus, NodeDiagnostics, NodeStatus
+from danube_raft.wire.status import JobFailures, KeyDeliveryStatus, MemberStatus, NodeDiagnostics, NodeStatus
 from scripts.reference.metrics import list_declared_metrics, parse_metrics
 
 CONTRIB = Path(__file__).parent.parent.parent / "contrib"
@@ -102,7 +102,7 @@ def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
     assert reports.status.keys() == NodeStatus.__annotations__.keys()
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
-    failure_only_keys = {*JobFailures.__annotations__, "etcd_reload_error"}
+    failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
     assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys
 
 

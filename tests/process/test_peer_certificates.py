@@ -4,13 +4,16 @@ import contextlib
 import itertools
 import shutil
 import stat
+from functools import partial
 
 import pytest
 from peer_ca import EXPIRED, PeerCa
+from ports import free_ports
 from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
+from tests.etcd.gateway import post_json
 
 pytestmark = pytest.mark.process
 
@@ -86,31 +89,34 @@ def test_wiped_lowest_node_rejoins_once_its_certificate_is_renewed(tmp_path, ca)
         assert not any(key.strip() in node.log_path.read_text() for node in nodes)
 
 
-def test_running_cluster_delivers_key_only_to_an_added_address(tmp_path, ca):
+def test_first_node_delivers_key_only_to_added_or_reserved_addresses(tmp_path, ca):
     with new_cluster(tmp_path, 3) as cluster:
-        *founders, joiner = cluster.nodes
-        for node in cluster.nodes:
-            configure(node, ca.issue(node.name))
-        joiner_arguments = joiner.arguments
-        for node in founders:
-            node.arguments = ("--seed-nodes", ",".join(map(cluster.raft_address, founders)))
-        cluster.restart(*founders)
-        await_voters(cluster, founders)
-        for node in founders:
-            node.stop()
-            node.arguments = joiner_arguments
-        cluster.restart(*founders)
-        await_voters(cluster, founders)
-        joiner.spawn()
-        cluster.until(lambda: joiner.count_in_log("waiting for the cluster key.*were added"), "the reason to wait")
-        assert not (joiner.data_dir / "cluster.key").exists()
-        addresses = ("--raft-listen", joiner.raft_endpoint, *joiner_arguments)
-        recovery = joiner.run("node", "recover", "--data-dir", str(tmp_path / "recovered"), *addresses)
+        first, added, reserved = nodes = cluster.nodes
+        for node in nodes:
+            configure(node, ca.issue(node.name) | {"may_bootstrap": node is first})
+        etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
+        configure(first, {"etcd_listen": etcd_address, "etcd_access_rules": True})
+        seed_arguments, first.arguments = first.arguments, ()
+        first.start().stop()
+        first.arguments = seed_arguments
+        first.start()
+        for node in (added, reserved):
+            node.spawn()
+        for node in (added, reserved):
+            cluster.until(partial(node.count_in_log, "waiting for the cluster key.*were added"), "the reason to wait")
+        recovery = added.run("node", "recover", "--data-dir", str(tmp_path / "recovered"), *seed_arguments)
         assert "stop all its nodes first" in recovery.stderr
-        founders[0].run("members", "add", joiner.raft_endpoint, "--data-dir", str(founders[0].data_dir), check=True)
-        joiner.await_ready()
-        await_voters(cluster, cluster.nodes)
-        shared_key(cluster.nodes)
+        assert not (added.data_dir / "cluster.key").exists()
+
+        first.run("members", "add", added.raft_endpoint, "--data-dir", str(first.data_dir), check=True)
+        await_voters(cluster, [first, added.await_ready()])
+        assert not (reserved.data_dir / "cluster.key").exists()
+
+        request = {"peerURLs": [f"https://{reserved.raft_endpoint}"]}
+        cluster.until(lambda: "member" in post_json(etcd_address, "cluster/member/add", **request), "the reservation")
+        reserved.await_ready()
+        await_voters(cluster, nodes)
+        shared_key(nodes)
 
 
 def test_cluster_keeps_data_when_certificates_are_enabled_rotated_and_disabled(tmp_path, ca):

@@ -7,12 +7,8 @@ certificates, as in etcd.
 
 from __future__ import annotations
 
-import base64
-import contextlib
 import logging
-import re
 import ssl
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +17,7 @@ from danube_raft.config.certificates import read_revoked_client_serials, server_
 from danube_raft.config.peer_certificates import split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
-from danube_raft.wire.x509 import is_valid_for_host, split_der
-
-_PEM_CERTIFICATE_PATTERN = re.compile(
-    rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
-)
-_DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
+from danube_raft.wire.x509 import earliest_expiry, is_valid_for_host
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -116,28 +107,6 @@ class Certificates:
             "etcd_client_ca_expiry_seconds": earliest_expiry(client_ca_pem),
         }
         return True
-
-
-def earliest_expiry(pem: bytes) -> int | None:
-    """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
-    expiries = []
-    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
-        # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.
-        with contextlib.suppress(ValueError, IndexError):
-            expiries.append(_parse_certificate_expiry(base64.b64decode(body)))
-    return min(expiries, default=None)
-
-
-def _parse_certificate_expiry(certificate: bytes) -> int:
-    """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    certificate_element = split_der(certificate)[0]
-    tbs_certificate = split_der(certificate_element.content)[0]
-    fields = (element for element in split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
-    _serial, _algorithm, _issuer, validity, *_ = fields
-    _not_before, (tag, time), *_ = split_der(validity.content)
-    if tag == _UTC_TIME_TAG:
-        time = (b"19" if time >= b"50" else b"20") + time
-    return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
 def certificate_user(connection: ssl.SSLObject | None, *, prefers_last: bool = False) -> str | None:

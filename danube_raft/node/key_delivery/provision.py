@@ -6,7 +6,8 @@ Which nodes must agree on a new key depends on the data directory:
 - A member agrees with the members in its log, because its seeds may be outdated. A member lacks the key if its cluster
   ran without certificates, after a recovery, and if an operator has deleted the key in order to rotate it.
 
-The node delivers the key to those addresses until consensus runs, which then names the recipients.
+The node delivers the key to those addresses until consensus runs, which then names the recipients. A node that may only
+join delivers nothing until then, because the cluster may not have added its other seeds.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ def start_key_delivery(
     )
     if not keys:
         return None
-    return KeySender(config, keys, lambda: addresses if (recipients := list_recipients()) is None else recipients)
+    first_recipients = addresses if may_generate else ()
+    return KeySender(
+        config, keys, lambda: first_recipients if (recipients := list_recipients()) is None else recipients
+    )
 
 
 def _list_member_addresses(config: Config, data_dir: DataDir, identity: SavedIdentity) -> tuple[str, ...]:

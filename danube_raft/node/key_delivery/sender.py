@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from danube_raft.config import Config
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
@@ -18,8 +20,11 @@ from danube_raft.node.key_delivery.listeners import ListenerKind, identify_liste
 from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
+from danube_raft.wire.status import KeyDeliveryStatus
+from danube_raft.wire.x509 import earliest_expiry
 
 DELIVERY_INTERVAL_S = 0.5
+EXPIRY_CHECK_INTERVAL_S = 10.0
 
 
 class KeySender:
@@ -35,6 +40,7 @@ class KeySender:
         self._failure_log = ThrottledLog(logging.WARNING)
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
+        self._certificate_expiry: int | None = None
         self._is_closed = threading.Event()
         threading.Thread(target=self._run, name="key-sender", daemon=True).start()
 
@@ -42,13 +48,26 @@ class KeySender:
         """Describe why the last deliveries failed. A recipient that is down or has a key is no failure."""
         return "; ".join(filter(None, self._failure_by_address.copy().values()))
 
+    def report(self) -> KeyDeliveryStatus:
+        """Return the status for `diagnostics`. It has only the keys that have a value."""
+        status: KeyDeliveryStatus = {}
+        if failures := self.describe_failures():
+            status["key_delivery_error"] = failures
+        if expiry := self._certificate_expiry:
+            status["raft_certificate_expiry_seconds"] = expiry
+        return status
+
     def close(self) -> None:
         """Start no further deliveries."""
         self._is_closed.set()
 
     def _run(self) -> None:
         deliveries: dict[str, threading.Thread] = {}
+        next_expiry_check_at = 0.0
         while not self._is_closed.is_set():
+            if (now := time.monotonic()) >= next_expiry_check_at:
+                next_expiry_check_at = now + EXPIRY_CHECK_INTERVAL_S
+                self._read_certificate_expiry()
             recipients = set(self._list_recipients()) - {self._config.raft_address}
             deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
             for address in self._failure_by_address.copy().keys() - recipients:
@@ -60,6 +79,12 @@ class KeySender:
                 with suppress(RuntimeError):
                     deliveries[address].start()
             self._is_closed.wait(DELIVERY_INTERVAL_S)
+
+    def _read_certificate_expiry(self) -> None:
+        """Nothing else would reveal an expired certificate until a node needs the key."""
+        paths = (self._config.raft_cert_file, self._config.raft_client_cert_file)
+        with suppress(OSError):
+            self._certificate_expiry = earliest_expiry(b"\n".join(Path(path).read_bytes() for path in paths if path))
 
     def _serve_recipient(self, address: str) -> None:
         cause = self._deliver(address)

@@ -19,6 +19,7 @@ from danube_raft.wire.status import (
     DroppedLogLines,
     EtcdConnections,
     JobFailures,
+    KeyDeliveryStatus,
     ProcessStatus,
     SupervisorDiagnostics,
 )
@@ -102,8 +103,7 @@ class NodeView:
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
         self.key_recipients: tuple[str, ...] | None = None
         """The addresses to which the node delivers the cluster key; None until consensus has named them."""
-        self.key_delivery_error: Callable[[], str] = str
-        """Returns a human-readable description of the deliveries that are failing."""
+        self.key_delivery_status: Callable[[], KeyDeliveryStatus] = KeyDeliveryStatus
 
     def record_start(
         self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None
@@ -157,7 +157,7 @@ class NodeView:
             "restart_reason": self.last_restart.reason,
             "restart_at_ms": self.last_restart.wall_ms,
             "etcd_unready": self.etcd_unready_reason,
-            "key_delivery_error": self.key_delivery_error(),
+            **self.key_delivery_status(),
             **self._last_job_failure_times,
             **self.backup,
             **self._certificate_status(),

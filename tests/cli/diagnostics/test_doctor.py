@@ -110,6 +110,14 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
             "warning",
             "etcd_client_ca_file of host2:7750 expires on 1970-01-02",
         ),
+        ("diagnostics", {"key_delivery_error": "cannot deliver"}, "certificates", "problem", "cannot deliver"),
+        (
+            "diagnostics",
+            {"raft_certificate_expiry_seconds": 86_400, "wall_ms": 1_000_000, "restart_at_ms": 0},
+            "certificates",
+            "warning",
+            "raft_client_cert_file of host2:7750 expires on 1970-01-02",
+        ),
         ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
         (
             "diagnostics",

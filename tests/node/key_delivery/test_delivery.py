@@ -5,6 +5,7 @@ import random
 import shutil
 import socket
 import ssl
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -206,7 +207,8 @@ def test_renewed_files_apply_without_a_restart(tmp_path, certificates, role):
         waiting_node(tmp_path, settings["receiver"]) as (address, keys),
         sending_node(settings["sender"], address) as key_sender,
     ):
-        until(lambda: "expired" in key_sender.describe_failures(), "the failure")
+        until(lambda: "expired" in key_sender.report().get("key_delivery_error", ""), "the failure")
+        assert (key_sender.report()["raft_certificate_expiry_seconds"] < time.time()) == (role == "sender")
         for name, path in paths.items():
             shutil.copy(certificates["good"][name], path)
         assert keys.result(WAIT_S) == KEYS
