@@ -10,6 +10,7 @@ import pytest
 from peer_ca import EXPIRED, PeerCa
 from ports import free_ports
 from real_cluster import RealCluster
+from stepped_kv import machine_after, members, plant_snapshot, put
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
@@ -152,3 +153,16 @@ def test_cluster_keeps_data_when_certificates_are_enabled_rotated_and_disabled(t
         cluster.restart(*nodes)
         assert call(cluster, second, lambda store: store.get("/a")).raw == b"1"
         assert first.count_in_log("ran with peer certificates") == 1
+
+
+def test_recovered_node_generates_a_key_without_its_old_seeds(tmp_path, ca):
+    plant_snapshot(tmp_path / "saved", machine_after(members(1, 1, 2, 3), put(2, "/a", b"1")))
+    (snapshot,) = (tmp_path / "saved").glob("*.snap")
+    with new_cluster(tmp_path, 3) as cluster:
+        node = cluster.nodes[0]
+        configure(node, ca.issue(node.name))
+        options = ("--data-dir", str(node.data_dir), "--raft-listen", node.raft_endpoint, "--client-listen", "local")
+        node.run("node", "recover", *options, *node.arguments, "--from", str(snapshot), check=True)
+        node.start()
+        assert call(cluster, node, lambda store: store.get("/a")).raw == b"1"
+        shared_key([node])
