@@ -64,7 +64,7 @@ def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
     _check_rejected_flags(options, scopes)
     _check_certificate_flags(options, scopes)
     _warn_about_ignored_flags(options, scopes)
-    settings = {
+    return {
         **FIXED_SETTINGS,
         **translate_client_urls(options),
         **translate_peer_urls(options, is_new_member),
@@ -76,8 +76,6 @@ def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
         "log_level": "debug" if options["debug"] else _LOG_LEVELS.get(options["log-level"], "error"),
         "log_format": "text" if options["log-format"] == "console" else "json",
     }
-    settings["insecure"] = Scope.PEER_TLS not in scopes and not os.environ.get(f"{ENV_PREFIX}CLUSTER_KEY_FILE")
-    return settings
 
 
 def name_flags_in_error(options: EtcdOptions, message: str) -> str:

@@ -183,7 +183,8 @@ class Config:
     etcd_access_rules: bool = setting(ETCD, False,
         doc="Give etcd clients the access that etcd would give them, even with a cluster key. Every client that can "
             "connect then has full access until authentication is enabled, passwords need no TLS, and `/metrics` "
-            "needs no credentials.")
+            "needs no credentials. Without a cluster key, the Raft port may be open to other hosts, even with "
+            "authentication enabled.")
     member_name: str = setting(ETCD, "",
         doc="Name under which etcd's member list shows this node. If it never had a name, its Raft address is "
             "shown.")
@@ -484,12 +485,18 @@ class Config:
         return bool(self.cluster_key_file) or self.has_key_delivery
 
     @property
-    def is_exposed(self) -> bool:
-        """Whether other hosts can reach the client port or the Raft port without an access key."""
+    def is_raft_port_open(self) -> bool:
+        """Whether other hosts can reach the Raft port without a credential."""
         hosts = [split_listen_address("raft_listen", address)[0] for address in self.raft_listen_addresses]
-        if self.has_client_port:
-            hosts.append(split_address("client_listen", self.client_listen)[0])
         return not self.has_cluster_key and not all(map(is_loopback, hosts))
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether an open port rules out authentication. As in etcd, `etcd_access_rules` permits an open Raft port."""
+        if self.is_raft_port_open and not self.etcd_access_rules:
+            return True
+        is_local = not self.has_client_port or is_loopback(split_address("client_listen", self.client_listen)[0])
+        return not (self.has_cluster_key or is_local)
 
     def snapshot_timeout_ms(self, state_bytes: int) -> int:
         """The time after which a snapshot or digest of a state of this size is aborted."""

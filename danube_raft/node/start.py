@@ -222,6 +222,20 @@ def _check_port_is_free(setting_name: str, address: str) -> None:
         raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
 
 
+def _log_open_ports(config: Config) -> None:
+    if config.has_client_port and not config.has_cluster_key:
+        log.info(
+            "this node has no cluster key: any client that can connect to %s can read and modify all data",
+            config.client_listen,
+        )
+    if config.etcd_access_rules and config.is_raft_port_open:
+        log.warning(
+            "the peer port %s uses neither encryption nor authentication: anyone who can connect to it can read and "
+            "modify all data, even if clients must authenticate. Use peer certificates, or restrict it with a firewall",
+            config.raft_listen,
+        )
+
+
 def _check_ports_are_free(config: Config) -> None:
     for address in config.raft_listen_addresses:
         _check_port_is_free("raft_listen", address)
@@ -259,11 +273,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         identity = data_dir.read_identity()
         logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
         log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
-        if not config.has_cluster_key:
-            log.info(
-                "this node has no cluster key: any client that can connect to %s can read and modify all data",
-                config.client_listen,
-            )
+        _log_open_ports(config)
         _check_ports_are_free(config)
         os.chdir(config.data_dir)
         view = NodeView()
