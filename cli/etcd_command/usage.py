@@ -65,7 +65,7 @@ def describe_flag(flag: Flag) -> str:
         return f"Former name of `--{flag.current_name}`."
     sentences = (
         flag.setting and f"Sets `{flag.setting}`.",
-        flag.default not in ("", "0", "false") and f"The default is `{flag.default}`.",
+        flag.default not in ("", "0", "false") and f"Default value: `{flag.default}`.",
         flag.note,
     )
     return " ".join(sentence for sentence in sentences if sentence)
