@@ -115,7 +115,7 @@ def test_defaults_are_those_in_etcd_help():
 def random_arguments(rng, names):
     arguments = []
     for _ in range(rng.randint(1, 3)):
-        value_type = rng.choice(list(SAMPLES))
+        value_type = rng.choice([each for each in SAMPLES if any(FLAGS[name].type is each for name in names)])
         name = rng.choice([name for name in names if FLAGS[name].type is value_type])
         flag, value = rng.choice(("-", "--")) + name, rng.choice(SAMPLES[value_type])
         arguments += rng.choice([[f"{flag}={value}"]] * 4 + [[flag, value]] * 3 + [[flag], [rng.choice(ODD_ARGUMENTS)]])
