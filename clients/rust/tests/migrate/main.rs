@@ -201,6 +201,15 @@ async fn contents(store: &Client) -> BTreeMap<String, Value> {
         .collect()
 }
 
+/// Returns the revision after an import of `small_state`, once the nodes no longer change it.
+///
+/// If the import precedes a new cluster's first raise of its feature level, that raise writes the counter's mark.
+async fn settled_revision(store: &Client) -> u64 {
+    let count_marks = async || store.count("/danube-raft/counters/").await.unwrap();
+    eventually(count_marks, |count| *count == 1).await;
+    store.revision().await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_matches_the_model_for_random_writes_and_interruptions() {
     let cluster = Cluster::start(1);
@@ -316,7 +325,7 @@ async fn import_resumes_from_the_file_after_the_destination_fails() {
     cluster.nodes[0].restart();
     let store = cluster.client();
     migration.run(&[]).finish().await.unwrap();
-    let revision = store.revision().await.unwrap();
+    let revision = settled_revision(&store).await;
     migration.run(&[]).finish().await.unwrap();
     migration.assert_migrated(&store).await;
     assert_eq!(store.revision().await.unwrap(), revision);
@@ -342,7 +351,7 @@ async fn export_file_of_another_danube_cluster_is_rejected() {
 
     let store = cluster.client();
     store.delete_prefix("/").await.unwrap();
-    let revision = store.revision().await.unwrap();
+    let revision = settled_revision(&store).await;
     let production = Migration::small(&cluster);
     std::fs::copy(rehearsal.file(), production.file()).unwrap();
     let mut run = production.run(&[("--allow-stale", "")]);
