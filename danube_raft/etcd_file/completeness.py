@@ -5,7 +5,8 @@ stopped cleanly. The decision therefore rests only on what Raft has made durable
 
 Let a candidate's database hold the committed log up to index A. Let its members be those at index M <= A, and T the
 term of entry M. A *witness* is a voter among those members whose log has no write after A and no membership change
-after M, other than entries with a term below T.
+after M, other than entries with a term below T. A log that ends before its own database may have lost its last segment,
+so that member is no witness.
 
 Invariant: if a majority of those voters are witnesses, then no write after A and no membership change after M was ever
 committed. etcd acknowledges only committed writes, so the database is complete, and the members are the current ones.
@@ -40,7 +41,7 @@ _RESTART_REMEDY: Final = (
     "Start etcd again on all members, stop its clients, wait until `etcdctl endpoint health` succeeds on each member, "
     "{}then stop etcd with SIGTERM"
 )
-_LAZY_INDEX_STEP: Final = "put or delete any key (etcd 3.4 records its progress only then), "
+_LAZY_INDEX_STEP: Final = "put any key (etcd 3.4 records its progress only then), "
 _RESTORE_REMEDY: Final = "restore one snapshot on all members with `etcdutl snapshot restore`"
 
 
@@ -63,7 +64,7 @@ def decide_completeness(reports: Iterable[MemberDirReport]) -> Completeness:
     ranked = sorted(reports, key=lambda report: (-report.applied_index, -report.members_index, report.member_id))
     if not ranked:
         return Completeness(refusal="no member has a data directory of etcd")
-    if refusal := _find_mismatch(ranked) or _find_unconvertible_state(ranked[0]):
+    if refusal := _find_mismatch(ranked) or _find_unconvertible_state(ranked):
         return Completeness((), ranked[0].members, refusal)
     complete = [candidate for candidate in ranked if _is_complete(candidate, ranked)]
     if not complete:
@@ -81,7 +82,8 @@ def _may_be_committed_after(position: LogPosition, index: int, min_term: int) ->
 
 def _is_witness(report: MemberDirReport, candidate: MemberDirReport) -> bool:
     return not (
-        _may_be_committed_after(report.last_write, candidate.applied_index, candidate.applied_term)
+        report.is_log_behind_database
+        or _may_be_committed_after(report.last_write, candidate.applied_index, candidate.applied_term)
         or _may_be_committed_after(report.last_membership_change, candidate.members_index, candidate.applied_term)
     )
 
@@ -129,13 +131,13 @@ def _has_diverged(one: MemberDirReport, other: MemberDirReport) -> bool:
     return one.applied_index >= other.applied_index and one.revision < other.revision
 
 
-def _find_unconvertible_state(report: MemberDirReport) -> str:
-    if report.has_corrupt_alarm:
+def _find_unconvertible_state(ranked: Sequence[MemberDirReport]) -> str:
+    if ranked[0].has_corrupt_alarm:
         return (
             "etcd has raised the alarm CORRUPT, so its members may have different data. Take a snapshot of an intact "
             f"member after `etcdctl alarm disarm`, and {_RESTORE_REMEDY}"
         )
-    if report.has_v2_keys:
+    if any(report.has_v2_keys for report in ranked):
         return (
             "clients have stored keys through etcd's v2 API, which cannot be converted. To continue without those "
             f"keys, run `etcdctl snapshot save`, and {_RESTORE_REMEDY}"
@@ -143,14 +145,16 @@ def _find_unconvertible_state(report: MemberDirReport) -> str:
     return ""
 
 
+def _describe_log(report: MemberDirReport) -> str:
+    if report.is_log_behind_database:
+        return f"the WAL of {report.label} ends before the last entry that its database has applied"
+    last_index = max(report.last_write.entry_index, report.last_membership_change.entry_index)
+    return f"the WAL of {report.label} has changes up to entry {last_index}"
+
+
 def _explain_incompleteness(candidate: MemberDirReport, reports: Sequence[MemberDirReport]) -> str:
     reported_ids = {report.member_id for report in reports}
-    causes = [
-        f"the WAL of {report.label} has changes up to entry "
-        f"{max(report.last_write.entry_index, report.last_membership_change.entry_index)}"
-        for report in reports
-        if not _is_witness(report, candidate)
-    ]
+    causes = [_describe_log(report) for report in reports if not _is_witness(report, candidate)]
     missing_voters = [voter for voter in _voters(candidate) if voter.member_id not in reported_ids]
     causes += [f"the data of {voter.label} is missing" for voter in missing_voters]
     remedy = _RESTART_REMEDY.format(_LAZY_INDEX_STEP if candidate.is_index_lazy else "")

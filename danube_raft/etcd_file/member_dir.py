@@ -88,6 +88,8 @@ class MemberDirReport(NamedTuple):
     """Whether the database is from etcd 3.4, where only a change of keys reliably stores the consistent index."""
     database_name: str = DATABASE_NAME
     """The file in `snap/` that the report describes, and that must be converted."""
+    is_log_behind_database: bool = False
+    """Whether the database has applied entries that the WAL lacks. The WAL may then have lost its end."""
 
     @property
     def label(self) -> str:
@@ -252,6 +254,7 @@ def _inspect_from_snapshot(
         has_v2_keys=replay.has_v2_keys,
         is_index_lazy=not database.has_term,
         database_name=database.path.name,
+        is_log_behind_database=log.last_index < database.consistent_index,
     )
 
 

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import protobuf, wal
-from danube_raft.etcd_file.entries import EtcdEntry, classify_entry
+from danube_raft.etcd_file.entries import NORMAL_ENTRY, EtcdEntry, classify_entry
 from danube_raft.etcd_file.raft_snapshot import EtcdRaftSnapshot
 
 
@@ -31,6 +31,7 @@ class RaftLogReader:
         self._snapshot = snapshot
         self._has_snapshot_record = False
         self._last_final_index = snapshot.last_index
+        self._terms_by_snapshot_index: dict[int, int] = {}
         self.cluster_id = 0
         self.member_id = 0
         self.term = 0
@@ -42,6 +43,11 @@ class RaftLogReader:
         """Whether etcd would start from the snapshot. A crash can leave a snapshot file that the WAL never adopted."""
         return self._has_snapshot_record and self._snapshot.last_index <= self.commit_index
 
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry, committed or not."""
+        return self._last_final_index + len(self.uncommitted_entries)
+
     def committed_entries(self) -> Iterator[EtcdEntry]:
         """The committed entries after the snapshot, in order. Raises Corrupt, DataDirInUse or OSError."""
         pending = self.uncommitted_entries
@@ -51,8 +57,7 @@ class RaftLogReader:
             elif record_type == wal.HARD_STATE_RECORD:
                 self._set_hard_state(data)
                 while pending and pending[0].entry_index <= self.commit_index:
-                    self._last_final_index += 1
-                    yield pending.popleft()
+                    yield self._finalize_entry(pending.popleft())
             elif record_type == wal.SNAPSHOT_RECORD:
                 self._note_snapshot(data)
             else:
@@ -62,8 +67,18 @@ class RaftLogReader:
         if not (self.cluster_id and self.member_id):
             raise Corrupt("the WAL lacks the IDs of the cluster and the member")
 
+    def _finalize_entry(self, entry: EtcdEntry) -> EtcdEntry:
+        # A snapshot from the leader advances the commit index over entries of this log that were never committed.
+        if self._terms_by_snapshot_index.get(entry.entry_index, entry.term) != entry.term:
+            raise Corrupt(f"the Raft snapshot that replaced entry {entry.entry_index} is missing")
+        self._last_final_index += 1
+        return entry
+
     def _append_entry(self, data: bytes) -> None:
         entry_type, term, index, entry_data = protobuf.decode(data, 0, 0, 0, b"")
+        # The CRC does not cover the type of a record, and one flipped bit turns a hard state into such an entry.
+        if entry_type != NORMAL_ENTRY and not entry_data:
+            raise Corrupt(f"entry {index} has type {entry_type}, but no data")
         pending = self.uncommitted_entries
         if index <= self._last_final_index and self._last_final_index > self._snapshot.last_index:
             raise Corrupt(f"the WAL overwrites the committed entry {index}")
@@ -72,9 +87,8 @@ class RaftLogReader:
         # An entry with a lower term than the snapshot belongs to a suffix that the snapshot has replaced.
         if index <= self._snapshot.last_index or term < self._snapshot.last_term:
             return
-        next_index = self._last_final_index + len(pending) + 1
-        if index != next_index:
-            raise Corrupt(f"the WAL lacks entry {next_index}")
+        if index != self.last_index + 1:
+            raise Corrupt(f"the WAL lacks entry {self.last_index + 1}")
         pending.append(EtcdEntry(index, term, classify_entry(entry_type, entry_data)))
 
     def _set_hard_state(self, data: bytes) -> None:
@@ -85,6 +99,7 @@ class RaftLogReader:
 
     def _note_snapshot(self, data: bytes) -> None:
         index, term, _ = protobuf.decode(data, 0, 0, b"")
+        self._terms_by_snapshot_index[index] = term
         self._has_snapshot_record |= (index, term) == (self._snapshot.last_index, self._snapshot.last_term)
 
     def _set_identity(self, data: bytes) -> None:
