@@ -1,0 +1,18 @@
+"""Every launcher runs twice: with danube-raft from the start, and with a real etcd that danube-raft then replaces.
+
+The run with etcd is also the control, because it shows that a test demands nothing that etcd does not provide.
+"""
+
+from contextlib import closing
+
+import pytest
+from real_etcd_versions import etcd_program
+
+from tests.etcd_command.launchers.deployment import DANUBE_RAFT, Deployment
+
+
+@pytest.fixture(params=["new", "swapped"])
+def deployment(request, tmp_path):
+    program = DANUBE_RAFT if request.param == "new" else etcd_program("3.7")
+    with closing(Deployment(tmp_path, program)) as deployment:
+        yield deployment
