@@ -35,10 +35,11 @@ def test_running_etcd_is_reported_and_prevents_a_key(tmp_path, find_executable, 
     }
     command = [find_executable("bin/server"), *(f"--{name}={value}" for name, value in options.items())]
     stop_reader, stop_writer = socket.socketpair()
-    etcd_addresses = set()
+    reasons = set()
 
     def stop_after_report(reason):
-        if "etcd is running there" in reason and etcd_addresses:
+        if "etcd is running there" in reason:
+            reasons.add(reason)
             stop_writer.close()
 
     with closing(Guard()) as guard, subprocess.Popen(command, stderr=subprocess.DEVNULL) as etcd, stop_reader:
@@ -46,7 +47,7 @@ def test_running_etcd_is_reported_and_prevents_a_key(tmp_path, find_executable, 
             guard.watch(etcd.pid)
             until(lambda: is_etcd_running(config, etcd_address), "etcd's peer port", START_S)
             arguments = (config, tmp_path, (own_address, etcd_address), (stop_reader.fileno(),))
-            assert await_cluster_keys(*arguments, on_wait=stop_after_report, on_etcd=etcd_addresses.add) == ()
+            assert await_cluster_keys(*arguments, on_wait=stop_after_report) == ()
         finally:
             etcd.kill()
-    assert etcd_addresses == {etcd_address}
+    assert any(f"{etcd_address}: etcd is running there" in reason for reason in reasons)

@@ -26,7 +26,10 @@ FUTURE = ("20890101000000Z", "20900101000000Z")
 
 
 class PeerCa:
-    """A self-signed CA, or an intermediate CA of `parent`, with its files in `directory`."""
+    """A self-signed CA, or an intermediate CA of `parent`, with its files in `directory`.
+
+    A self-signed CA has the same serial number as the first certificate that it issues.
+    """
 
     def __init__(self, directory, parent=None):
         directory.mkdir(parents=True)
@@ -36,7 +39,7 @@ class PeerCa:
         for name, text in (("ca.cnf", _CA_CONFIG), ("index", ""), ("serial", "80\n" if parent is None else "1000\n")):
             (directory / name).write_text(text)
         if parent is None:
-            subject = ("-subj", f"/CN={directory.name}", "-days", "30")
+            subject = ("-subj", f"/CN={directory.name}", "-days", "30", "-set_serial", "0x80")
             self._openssl("req", "-x509", *_NEW_KEY, *subject, "-keyout", "ca-key.pem", "-out", "ca.pem")
             return
         parent.issue(directory.name, "", extension="basicConstraints=critical,CA:TRUE")

@@ -169,10 +169,14 @@ def _describe_rejection(config: Config, certificate: dict[str, Any], chain_seria
 
 
 def _chain_serials(session: Any) -> set[int]:
-    """Return the serial numbers of the verified chain, so that revoking an intermediate CA takes effect."""
+    """Return the serial numbers of the verified chain, so that revoking an intermediate CA takes effect.
+
+    The root is exempt, because it may have the same serial number as a certificate that it has issued and revoked.
+    """
     # The public method exists only since Python 3.13, and returns undecoded certificates.
-    chain = session._sslobj.get_verified_chain()  # noqa: SLF001
-    return {int(certificate.get_info()["serialNumber"], 16) for certificate in chain}
+    leaf, *issuers = (certificate.get_info() for certificate in session._sslobj.get_verified_chain())  # noqa: SLF001
+    intermediates = (issuer for issuer in issuers if issuer["subject"] != issuer["issuer"])
+    return {int(certificate["serialNumber"], 16) for certificate in (leaf, *intermediates)}
 
 
 def _is_valid_for_source(names: list[str], ips: list[str], source_ip: str) -> bool:

@@ -31,7 +31,7 @@ from danube_raft.node.key_delivery.channel import (
     accept,
     dial,
 )
-from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
+from danube_raft.node.key_delivery.listeners import identify_listener
 from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
@@ -53,13 +53,11 @@ def await_cluster_keys(
     *,
     may_generate: bool = True,
     on_wait: Callable[[str], None] = lambda _: None,
-    on_etcd: Callable[[str], None] = lambda _: None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
 
-    `addresses` are the Raft addresses of all nodes that share the key. `on_wait` receives the reason for waiting, and
-    `on_etcd` any address at which etcd is running; both may raise. The result is empty if one of `stop_descriptors`
-    became readable first. Raises PortInUse, ConfigInvalid or DiskFailed.
+    `addresses` are the Raft addresses of all nodes that share the key. `on_wait` receives the reason for waiting. The
+    result is empty if one of `stop_descriptors` became readable first. Raises PortInUse, ConfigInvalid or DiskFailed.
     """
     if keys := read_delivered_keys(directory):
         return keys
@@ -79,8 +77,6 @@ def await_cluster_keys(
                 if selector_key.data is None:
                     return ()
                 receiver.accept_connection(selector_key.data)
-            while receiver.etcd_addresses:
-                on_etcd(receiver.etcd_addresses.pop())
             if wait_reason := receiver.wait_reason:
                 on_wait(wait_reason)
                 wait_log.write(wait_reason)
@@ -106,7 +102,6 @@ class _KeyReceiver:
         self.agreement = KeyAgreement(config.raft_address, addresses, may_generate, secrets.token_bytes)
         self.wait_reason = ""
         self.key_origin = "generated the cluster key"
-        self.etcd_addresses: set[str] = set()
         self._config = config
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
@@ -214,6 +209,4 @@ class _KeyReceiver:
             return str(error)
         except ChannelFailed as error:
             kind = identify_listener(self._config, address) if isinstance(error, OtherProtocol) else None
-            if kind is ListenerKind.ETCD:
-                self.etcd_addresses.add(address)
             return str(error) if kind is None else kind.value

@@ -128,6 +128,16 @@ def test_acceptable_certificates_deliver_the_keys(tmp_path, certificates, sender
     assert read_delivered_keys(tmp_path) == KEYS
 
 
+def test_revoked_serial_number_of_the_root_rejects_no_other_node(tmp_path):
+    ca = PeerCa(tmp_path / "ca")
+    ca.issue("first")
+    settings = ca.issue("second") | {"raft_crl_file": ca.revoke("first")}
+    with waiting_node(tmp_path, settings) as (address, keys), sending_node(settings, address) as key_sender:
+        until(lambda: keys.done() or key_sender.describe_failures(), "the outcome")
+        assert not key_sender.describe_failures()
+        assert keys.result() == KEYS
+
+
 REJECTIONS = [
     ("other CA", "good", "unable to get local issuer"),
     ("good", "system CAs", "its certificate is invalid"),
