@@ -421,6 +421,30 @@ def enable_copies(settings: Settings) -> None:
     print_line(f"user copies are enabled; copies created: {created_count}")
 
 
+def _read_port_keys(settings: Settings) -> list[bytes]:
+    """Return the public keys of the client ports, which every access key contains. Raises ConfigInvalid."""
+    from zmq.utils import z85
+
+    from danube_raft.client.core.keyring import load_keys
+    from danube_raft.errors import ConfigInvalid
+    from danube_raft.net import is_unix_endpoint
+
+    if is_unix_endpoint(settings.endpoints):
+        # The socket does not verify the caller's access key, which may therefore belong to another cluster.
+        with settings.store() as store:
+            if port_keys := store.whoami()["client_port"]:
+                return [z85.decode(port_key) for port_key in port_keys]
+        raise ConfigInvalid("this cluster has no cluster key, so its users cannot have access keys: use a password")
+    caller_keys, _ = load_keys(None, settings.key_file)
+    if not caller_keys:
+        raise ConfigInvalid(
+            "adding an access key requires your own access key, and none was found. If the cluster has a cluster "
+            "key, set DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with "
+            "cluster.key first. `user add --password` needs no access key"
+        )
+    return [caller_key.port for caller_key in caller_keys]
+
+
 def _add_key(
     settings: Settings,
     user_name: str,
@@ -433,22 +457,14 @@ def _add_key(
     The file is written first, so that the cluster never accepts an access key whose secret is lost. After a failure,
     the file is kept only if the cluster may have registered the access key.
     """
-    from danube_raft.client.core.keyring import load_keys
-    from danube_raft.errors import ConfigInvalid, Rejected
+    from danube_raft.errors import Rejected
     from danube_raft.wire.arguments import check_user_name
     from danube_raft.wire.credentials import UserKey, public_key
 
     check_user_name("USER", user_name)
     check_user_name("HOLDER", key_owner)
-    caller_keys, _ = load_keys(None, settings.key_file)
-    if not caller_keys:
-        raise ConfigInvalid(
-            "adding an access key requires your own access key, and none was found. If the cluster has a cluster "
-            "key, set DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with "
-            "cluster.key first. `user add --password` needs no access key"
-        )
     secret = secrets.token_bytes(32)
-    create_key_files({path: [UserKey(caller_key.port, secret) for caller_key in caller_keys]})
+    create_key_files({path: [UserKey(port_key, secret) for port_key in _read_port_keys(settings)]})
     remedy = f"run {_format_command('key', 'add', user_name, key_owner)}"
     may_be_registered = False
     try:

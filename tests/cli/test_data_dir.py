@@ -110,6 +110,25 @@ def test_commands_have_admin_permission_after_auth_enable(cluster, run, tmp_path
     assert run("node", "status", "-o", "json", *second).json[0]["node_id"] == cluster.nodes[1].node_id
 
 
+def test_new_access_key_belongs_to_the_cluster_of_the_directory(cluster, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert run("key", "new").code == 0
+    node = cluster.nodes[0]
+    assert run("user", "add", "app", "--data-dir", str(node.data_dir), "--key-file", "admin.key", *PATIENCE).code == 0
+    own_port_keys, cluster_port_keys = (
+        run("key", "show", str(path), "-o", "json").json["client_port"]
+        for path in ("app.key", node.data_dir.parent / "cluster.key")
+    )
+    assert own_port_keys == cluster_port_keys
+
+
+def test_access_key_is_rejected_without_a_cluster_key(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with local_node(tmp_path / "data"):
+        result = run("user", "add", "app", "--data-dir", "data", *PATIENCE)
+    assert (result.code, "has no cluster key" in result.err, Path("app.key").exists()) == (USAGE, True, False)
+
+
 def test_members_are_listed_with_versions_and_no_client_address(cluster, run):
     def list_members():
         rows = run("members", "--data-dir", str(cluster.nodes[0].data_dir), "-o", "json", *PATIENCE).json
