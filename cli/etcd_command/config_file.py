@@ -47,13 +47,15 @@ _FLAG_BY_KEY = {name: name for name in FLAGS.keys() - _NESTED_FLAGS - _FLAGS_WIT
 }
 _UNSUPPORTED_KEYS = ("client-transport-security.allowed-cn", "clienttlsinfo", "peertlsinfo")
 """Keys that restrict access in etcd and correspond to no flag."""
+_FLAGS_WITH_EMPTY_DEFAULT = ("initial-cluster-state", "proxy", "discovery-fallback")
+"""An empty string selects the default in the file, although the flag rejects it."""
 _YAML_BOOLEANS = dict.fromkeys(("y", "yes", "on"), "true") | dict.fromkeys(("n", "no", "off"), "false")
 _YAML_FLOAT_PATTERN = re.compile(r"[+-]?[0-9]{1,30}(\.[0-9]{0,30}([eE][+-]?[0-9]{1,2})?|[eE][+-]?[0-9]{1,2})")
 
 
 def read_options_file(path: Path) -> EtcdOptions:
     """Read the file. Raises ConfigInvalid."""
-    content = read_yaml(path)
+    content = read_yaml(path, like_etcd=True)
     if not isinstance(content, dict | None):
         raise ConfigInvalid(f"configuration file {path} must contain lines of the form `key: value`")
     options, unknown_keys = EtcdOptions(is_from_file=True), []
@@ -65,7 +67,7 @@ def read_options_file(path: Path) -> EtcdOptions:
             raise ConfigInvalid(f"{origin} is not supported, and ignoring it would let more clients connect")
         if flag_name is None:
             unknown_keys.append(key)
-        elif value != "" or FLAGS[flag_name].type is not URLS:
+        elif value != "" or not (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT):
             try:
                 options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin)
             except ValueError as error:
@@ -90,6 +92,11 @@ def _flatten(path: Path, content: Mapping[Any, Any]) -> Iterator[tuple[str, str 
 
 def _to_flag_syntax(flag: Flag, value: Any, origin: str) -> str:
     """Rewrite a YAML value as it would be written on the command line. Raises ValueError."""
+    if "-allowed-" in flag.name:
+        names = value if isinstance(value, list) else [value] if value else []
+        if not all(name and "," not in name for name in map(str, names)):
+            # Splitting or dropping such a name would admit certificates that etcd rejects.
+            raise ValueError(f"invalid value for {origin}: expected a list with one name per item, without commas")
     if flag.type is LIST and isinstance(value, list) and all(isinstance(item, str) for item in value):
         return ",".join(value)
     if not isinstance(value, str):

@@ -60,6 +60,8 @@ class Flag(NamedTuple):
     scope: Scope = Scope.ALWAYS
     is_harmless: Callable[[Any], bool] = lambda value: not value
     """Whether a rejected flag is accepted with this value."""
+    limit: int = 0
+    """The node's fixed value of a limit. A higher value causes a warning, because clients may depend on it."""
     current_name: str = ""
     """For a flag that etcd has renamed, its newest name."""
 
@@ -86,7 +88,7 @@ def _rejected(name: str, value_type: ValueType, reason: str, **conditions: Any) 
 def _fixed_limit(name: str, value_type: ValueType, limit: int) -> Flag:
     """A limit that protects the server. Ignoring a higher value is the safer side, but ignoring a lower one is not."""
     reason = f"The limit is fixed at {limit:,}. A lower value is rejected, and a higher value has no effect."
-    return _rejected(name, value_type, reason, is_harmless=lambda value: value == 0 or value >= limit)
+    return _rejected(name, value_type, reason, is_harmless=lambda value: value == 0 or value >= limit, limit=limit)
 
 
 FEATURE_GATES = {
@@ -183,7 +185,8 @@ _REJECTED_FLAGS = (
         "The log is always in the data directory. Stop etcd, move the files of its WAL to `member/wal` in the data "
         "directory, and remove the flag."),
     _rejected("force-new-cluster", BOOL,
-        "A flag that stays in a unit file must not drop members. Run `danube-raft node recover` once instead."),
+        "A flag that stays in a unit file must not drop members. Stop all members, run "
+        "`danube-raft node recover --data-dir DIR` once, and start this member without the flag."),
     _rejected("discovery", TEXT, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),
     _rejected("discovery-srv", TEXT, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),
     _rejected("discovery-endpoints", LIST, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),

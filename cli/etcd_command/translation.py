@@ -9,10 +9,11 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
-from danube_raft.config.values import expand_path
+from danube_raft.config.values import expand_path, parse_setting
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
@@ -43,11 +44,22 @@ def build_config(options: EtcdOptions) -> Config:
     """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal."""
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     settings = translate(options, _is_new_member(os.environ.get(f"{ENV_PREFIX}DATA_DIR", data_dir)))
+    settings["data_dir"] = data_dir
+    own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
+    config = load(own_file, base_values=settings)
     for name in options.values:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
             options.warnings.append(f"{options.origin(name)} is overridden by the environment variable {variable}")
-    return load(os.environ.get(f"{ENV_PREFIX}CONFIG") or None, base_values={"data_dir": data_dir, **settings})
+        elif own_file and setting in settings and _is_overridden(config, setting, settings[setting]):
+            options.warnings.append(f"{options.origin(name)} is overridden by {setting} in {own_file}")
+    return config
+
+
+def _is_overridden(config: Config, setting: str, value: Any) -> bool:
+    with suppress(ValueError):
+        value = parse_setting(setting, Config.__annotations__[setting], value)
+    return bool(getattr(config, setting) != value)
 
 
 def _is_new_member(path_text: str) -> bool:
@@ -118,7 +130,9 @@ def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -
     """Name each flag without its value, which may be a password."""
     for name, value in options.values.items():
         flag, origin = FLAGS[name], options.origin(name)
-        if flag.treatment is not Treatment.TRANSLATED:
+        if flag.limit and value > flag.limit:
+            options.warnings.append(f"{origin} is ignored, and requests beyond the fixed limit of {flag.limit:,} fail")
+        elif flag.treatment is not Treatment.TRANSLATED:
             options.notices.append(f"{origin} is ignored. {flag.note}")
         elif value and flag.scope not in scopes:
             kind = "peer" if flag.scope is Scope.PEER_TLS else "client"

@@ -11,6 +11,7 @@ peer_urls.py     parses etcd's peer URLs
 etcd_port.py     validates the settings of the etcd port
 etcd_urls.py     parses the URLs of the etcd port
 certificates.py  the TLS context of the etcd port
+peer_certificates.py  the TLS contexts of key delivery
 tls_policy.py    the permitted TLS versions and cipher suites
 addresses.py     parses `host:port`
 """

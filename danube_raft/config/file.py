@@ -51,10 +51,13 @@ def read_config_file(file: Path) -> FileSettings:
     return FileSettings({normalize_setting_name(name): value for name, value in (content or {}).items()}, line_numbers)
 
 
-def read_yaml(file: Path, inspect_root: Callable[[str, Any], None] = lambda _text, _root_node: None) -> Any:
+def read_yaml(
+    file: Path, inspect_root: Callable[[str, Any], None] = lambda _text, _root_node: None, *, like_etcd: bool = False
+) -> Any:
     """Read a YAML file whose scalars remain text, or return None if it has no content. Raises ConfigInvalid.
 
-    `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys.
+    `inspect_root` receives the text and the root of its syntax tree, which still contains duplicate keys. With
+    `like_etcd`, tabs may separate tokens, and only the first document is read.
     """
     try:
         data = file.read_bytes()
@@ -70,10 +73,10 @@ def read_yaml(file: Path, inspect_root: Callable[[str, Any], None] = lambda _tex
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
-    return _parse_yaml(file, text, inspect_root)
+    return _parse_yaml(file, text, inspect_root, like_etcd)
 
 
-def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None]) -> Any:
+def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None], like_etcd: bool) -> Any:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
     class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
@@ -84,9 +87,16 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None])
             for first_char, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
         }
 
+        def scan_to_next_token(self) -> None:
+            """Unlike PyYAML, Go's parser skips a tab wherever it cannot be indentation."""
+            super().scan_to_next_token()
+            while like_etcd and self.peek() == "\t" and (self.flow_level or not self.allow_simple_key):
+                self.forward()
+                super().scan_to_next_token()
+
     try:
         loader = TextLoader(text)
-        root_node = loader.get_single_node()
+        root_node = (loader.get_node() if loader.check_node() else None) if like_etcd else loader.get_single_node()
         if root_node is None or root_node.tag.endswith(":null"):
             return None
         inspect_root(text, root_node)

@@ -229,12 +229,29 @@ def test_foreign_variables_are_tolerated_and_not_disclosed(monkeypatch):
 
 
 def test_own_variables_and_file_override_the_flags(tmp_path, monkeypatch):
-    (tmp_path / "own.yaml").write_text("election_max_ms: 9s\n")
+    (tmp_path / "own.yaml").write_text("election_max_ms: 9s\ndata_dir: elsewhere\n")
     monkeypatch.setenv("DANUBE_RAFT_CONFIG", "own.yaml")
     monkeypatch.setenv("DANUBE_RAFT_HEARTBEAT_MS", "20")
-    config, log = translate("--heartbeat-interval 50")
-    assert (config.heartbeat_ms, config.election_max_ms) == (20, 9_000)
-    assert "--heartbeat-interval is overridden by the environment variable DANUBE_RAFT_HEARTBEAT_MS" in log
+    config, log = translate(f"--heartbeat-interval 50 --data-dir d {MEMBER_A} --initial-cluster {THREE_MEMBERS}")
+    assert (config.heartbeat_ms, config.election_max_ms, config.data_dir) == (20, 9_000, "elsewhere")
+    assert log.splitlines() == [
+        "--heartbeat-interval is overridden by the environment variable DANUBE_RAFT_HEARTBEAT_MS",
+        "--data-dir is overridden by data_dir in own.yaml",
+    ]
+
+
+@pytest.mark.parametrize(("flag", "warning_count"), [("--max-txn-ops=128", 0), ("--max-txn-ops=129", 1)])
+def test_limit_above_the_fixed_limit_is_a_warning(flag, warning_count):
+    options = read_options([flag])
+    build_config(options)
+    assert (len(options.warnings), len(options.notices)) == (warning_count, 1 - warning_count)
+
+
+@pytest.mark.parametrize("path", ["~/etcd", '"quoted"', "from-windows\r", "${DIR}"])
+def test_existing_data_dir_is_taken_literally_like_etcd(tmp_path, monkeypatch, path):
+    plant_etcd_data(tmp_path / path)
+    monkeypatch.setenv("ETCD_DATA_DIR", path)
+    assert config_of().data_dir == path
 
 
 def test_error_about_a_setting_names_its_variable(pki, monkeypatch):
@@ -262,8 +279,10 @@ def test_config_file_replaces_flags_and_variables(tmp_path, monkeypatch):
         "---\n# comment\nname: overridden\nwal-dir:\ncors:\nlisten-metrics-urls: ''\n" + CLEAN_FILE + "\n...\n",
         CLEAN_FILE.replace("'off'", "off").replace("false", "no").replace('"2"', "2").replace("name:", "Name:"),
         CLEAN_FILE.replace("4294967296", "4.294967296e+09").replace("5000000000", "5s"),
+        CLEAN_FILE.replace(": ", ":\t").replace("200", "200\t# comment").replace("stderr]", "\n\tstderr\n\t]\t"),
+        CLEAN_FILE.replace("'off'", "''") + "initial-cluster-state: ''\n---\nname: second-document\n",
     ],
-    ids=["windows", "utf-16", "comments-and-duplicates", "unquoted", "floats"],
+    ids=["windows", "utf-16", "comments-and-duplicates", "unquoted", "floats", "tabs", "template"],
 )
 def test_saved_variants_of_config_file_mean_the_same(tmp_path, content):
     assert config_of_file(tmp_path, content) == config_of_file(tmp_path, CLEAN_FILE)
@@ -298,6 +317,9 @@ def test_security_sections_of_config_file_reach_the_settings(tmp_path, pki):
         ("listen-client-urls: [http://127.0.0.1:2]\n", "commas between several URLs"),
         ("peer-transport-security: true\n", "must be a section"),
         ("client-transport-security: {allowed-cn: [x]}\n", "more clients"),
+        ("peer-transport-security: {allowed-cn: ['Example, Inc']}\n", "one name per item"),
+        ("peer-transport-security: {allowed-cn: 'Example, Inc'}\n", "one name per item"),
+        ("client-transport-security: {allowed-hostname: ['']}\n", "one name per item"),
         ("force-new-cluster: yes\n", "force-new-cluster in etcd.yml is not supported"),
     ],
 )
