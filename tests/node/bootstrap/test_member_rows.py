@@ -1,0 +1,81 @@
+"""What bootstrapping does with names, reservations and `may_bootstrap`."""
+
+from dataclasses import replace
+
+import pytest
+from bootstrap_world import BootstrapWorld
+
+from danube_raft.config import Config
+from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.errors import ConfigInvalid
+from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.wire.entry import EtcdMember, pack_configuration, unpack_configuration
+
+MINUTE_MS = 60_000
+
+
+def founding_configuration(host):
+    return unpack_configuration(host.data_dir.read_founding_record().configuration)
+
+
+def start_named_hosts(world):
+    for host in world.hosts:
+        host.config = replace(host.config, member_name=host.address[:2], etcd_peer_urls=f"https://{host.address}")
+        host.start()
+    assert world.run(world.have_all_joined, MINUTE_MS)
+
+
+def test_first_configuration_has_the_names_and_urls_of_all_seeds():
+    world = BootstrapWorld(1, 2, [10, 20])
+    start_named_hosts(world)
+    rows = (EtcdMember(10, 10, "h1", ("https://h1:1",)), EtcdMember(20, 20, "h2", ("https://h2:1",)))
+    assert [founding_configuration(host).etcd_members for host in world.hosts] == [rows, rows]
+
+
+def test_first_configuration_has_no_table_if_a_seed_is_older(monkeypatch):
+    node_info = Bootstrap._node_info
+
+    def node_info_of_mixed_versions(self, nonce):
+        info = node_info(self, nonce)
+        return info._replace(feature_level=1, name="", peer_urls=()) if info.node_id == 30 else info
+
+    monkeypatch.setattr(Bootstrap, "_node_info", node_info_of_mixed_versions)
+    world = BootstrapWorld(1, 3, [10, 20, 30])
+    start_named_hosts(world)
+    assert [founding_configuration(host).etcd_members for host in world.hosts] == [()] * 3
+
+
+@pytest.mark.parametrize("existing_ids", [{10}, {30}, {10, 20, 30}])
+def test_node_that_may_not_bootstrap_neither_starts_nor_accepts_a_cluster(existing_ids):
+    world = BootstrapWorld(2, 3, [10, 20, 30])
+    for host in world.hosts:
+        host.config = replace(host.config, may_bootstrap=host.node_id not in existing_ids)
+        host.start()
+    world.run_for(MINUTE_MS)
+    assert not world.completed_clusters
+    for host in world.hosts:
+        if host.node_id in existing_ids:
+            assert host.data_dir.read_founding_record() is None
+            assert "because may_bootstrap is false" in host.waiting
+
+
+def test_node_that_may_not_bootstrap_needs_another_seed():
+    config = Config(raft_advertise="h1:1", seed_nodes=("h1:1",), may_bootstrap=False)
+    with pytest.raises(ConfigInvalid, match="seed_nodes names no other node"):
+        check_can_start_empty(config)
+
+
+def test_waiting_node_joins_once_its_address_is_reserved():
+    world = BootstrapWorld(3, 2, [10, 20])
+    first, second = world.hosts
+    first.start(("h1:1",))
+    second.config = replace(second.config, may_bootstrap=False, member_name="b", etcd_peer_urls="http://h2:1")
+    second.start()
+    world.run_for(MINUTE_MS)
+    assert second.waiting.endswith("etcdctl member add b --peer-urls http://h2:1")
+    # A host of this world reports its founding record as the committed configuration.
+    reserved = founding_configuration(first)._replace(etcd_members=(EtcdMember(7, peer_urls=("https://H2:1",)),))
+    record = first.data_dir.read_founding_record()._replace(configuration=pack_configuration(reserved))
+    first.data_dir.read_founding_record = lambda: record
+    assert world.run(world.have_all_joined, MINUTE_MS)
+    assert (second.cluster_id, founding_configuration(second).reservations) == (first.cluster_id, (EtcdMember(7),))
