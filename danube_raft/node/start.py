@@ -62,7 +62,6 @@ from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
-from danube_raft.storage.etcd_fence import fence_store
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
@@ -208,7 +207,8 @@ def _convert_etcd_data(
         context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
         data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
         try:
-            return convert_data_dir(config, data_dir, context)
+            # Another process may have completed the conversion before this one had the lock.
+            return not data_dir.needs_conversion() or convert_data_dir(config, data_dir, context)
         finally:
             data_dir.release()
 
@@ -288,7 +288,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
             if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
                 probe_process.stop()
                 if config.convert_etcd_data:
-                    fence_store(data_dir.path)
+                    ConvertedDir(data_dir.path).fence_store()
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
                         config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd

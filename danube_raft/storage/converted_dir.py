@@ -92,9 +92,17 @@ class ConvertedDir(DataDir):
                 etcd_fence.check_store_is_current(self.path, is_new=self.is_new())
 
     def _is_interrupted(self) -> bool:
-        return has_fence(self.path) and (
-            exists(self.staging_dir.path / MARKER) or is_directory(self.path / COMMITTED_DIR)
-        )
+        if exists(self.staging_dir.path / MARKER):
+            return has_fence(self.path) or etcd_fence.is_between_renames(self.path)
+        return has_fence(self.path) and is_directory(self.path / COMMITTED_DIR)
+
+    def fence_store(self) -> None:
+        """Keep etcd from starting on a store that the caller has locked. Raises ConfigInvalid or DiskFailed."""
+        with self._convert_errors("keep etcd from starting"):
+            if not exists(self.path / MEMBER):
+                # Behind the new fence, the next start would resume a conversion that the operator has abandoned.
+                self._discard_staging_dirs()
+        etcd_fence.fence_store(self.path)
 
     @property
     def member_dir(self) -> Path:
@@ -123,6 +131,7 @@ class ConvertedDir(DataDir):
         """
         with self._convert_errors("prepare the conversion"):
             if not has_fence(self.path):
+                etcd_fence.remove_fence(self.path)
                 if not exists(self.path / MARKER) and self.has_store():
                     raise ConfigInvalid(
                         f"data_dir = {str(self.path)!r} holds both a store and the data of etcd, and either may be the "
@@ -177,6 +186,7 @@ class ConvertedDir(DataDir):
             _move_files(staging_dir.store_path)
         else:
             shutil.rmtree(staging_dir.store_path)
+            sync_directory(staging_dir.path)
 
     def _move_old_store(self) -> None:
         """Keep an outdated store permanently, because an operator may have returned to etcd by mistake."""

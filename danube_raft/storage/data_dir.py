@@ -39,6 +39,7 @@ from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
 from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
+from danube_raft.storage.etcd_fence import MARKER
 from danube_raft.storage.files import DISK, exists, make_private
 from danube_raft.storage.locked_dir import LockedDir
 from danube_raft.storage.ownership import is_system_or_home_dir
@@ -87,8 +88,10 @@ _KNOWN_DATA_DIR_ENTRIES = STATE_FILES | {
 """Every name that can appear in a directory that only a node uses."""
 _FILES_IDENTIFYING_DATA_DIR = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)
-)
-"""Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
+) | {MARKER}
+"""Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's.
+
+While a conversion replaces an outdated store, only the marker of the fence remains."""
 _FORMAT_FILE_REMEDY = (
     "restore the file from a copy, or move everything out of the directory and restart the node, which then "
     "joins its cluster as a new member"
@@ -171,7 +174,8 @@ class DataDir(LockedDir):
         """The error for an attempt to create a store beside etcd's directory `member`."""
         return ConfigInvalid(
             f"data_dir = {str(self.path)!r} holds the data of etcd ({member_dir}), and a new store there would start "
-            "without etcd's keys and users. To convert the data, stop etcd and run `danube-raft node recover --from "
+            "without etcd's keys and users. To convert the data in place, stop etcd on all members and set "
+            "convert_etcd_data. To convert a copy, stop etcd and run `danube-raft node recover --from "
             f"{shlex.quote(str(member_dir / ETCD_DATABASE))} --data-dir NEW_DIRECTORY` on one host, then start the "
             "node with that directory. If etcd has several members, convert a file from `etcdctl snapshot save` "
             "instead. For a node that joins a cluster, or for an empty store, choose an empty data_dir"

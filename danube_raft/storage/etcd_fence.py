@@ -4,8 +4,11 @@
     member.etcd/    etcd's directory, unchanged, while the fence has its name
     fenced          records that the store was created or served behind a fence
 
-The fence and etcd's directory exchange their names atomically, so etcd finds either its data or the fence. If the fence
-of a store is gone, etcd may have accepted writes since, so that store is never served again (`check_store_is_current`).
+The fence and etcd's directory exchange their names atomically, so etcd finds either its data or the fence. A file
+system that cannot do that needs two renames, between which the fence is named `member.tmp` (`is_between_renames`).
+
+If the fence of a store is gone, etcd may have accepted writes since, so that store is never served again
+(`check_store_is_current`).
 
 `converted_dir.py` has the steps of a conversion.
 """
@@ -27,6 +30,7 @@ MEMBER = "member"
 KEPT_MEMBER = "member.etcd"
 MARKER = "fenced"
 
+_TEMP_FENCE = f"{MEMBER}.tmp"
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _NO_EXCHANGE_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
 _TEXT = """\
@@ -37,11 +41,19 @@ Do not delete this file: neither danube-raft nor etcd would then serve your data
 To return to etcd, follow docs/guides/etcd-data.md in the documentation of danube-raft.
 """
 _CONVERSION_TEXT = f"The data of etcd was converted at revision {{}}. Its files are unchanged in {KEPT_MEMBER}.\n"
+_LATE_JOIN_TEXT = (
+    f"This node joined after the conversion, whose revision it does not know. {KEPT_MEMBER} is unchanged.\n"
+)
 
 
 def has_fence(data_dir: Path) -> bool:
     """Whether the fence is in place. Raises OSError."""
     return file_type(data_dir / MEMBER) == stat.S_IFREG
+
+
+def is_between_renames(data_dir: Path) -> bool:
+    """Whether an interrupted fencing or rollback has left no `member` at all. Raises OSError."""
+    return not exists(data_dir / MEMBER) and exists(data_dir / _TEMP_FENCE) and is_directory(data_dir / KEPT_MEMBER)
 
 
 def fence_store(data_dir: Path) -> None:
@@ -61,24 +73,28 @@ def free_kept_name(data_dir: Path) -> None:
 
 
 def fence_etcd_data(data_dir: Path, revision: int) -> None:
-    """Put the fence in the place of etcd's directory, or update its text. Durable on return. Raises OSError."""
-    text = _TEXT.format(conversion=_CONVERSION_TEXT.format(revision)).encode()
+    """Put the fence in the place of etcd's directory, or update its text. Durable on return. Raises OSError.
+
+    `revision` is the revision of the conversion, or 0 if it is unknown.
+    """
+    text = _TEXT.format(conversion=_CONVERSION_TEXT.format(revision) if revision else _LATE_JOIN_TEXT).encode()
     if has_fence(data_dir):
         DISK.write_atomically(data_dir / MEMBER, (0, text))
         return
     DISK.write_atomically(data_dir / KEPT_MEMBER, (0, text))
     if not _exchange_names(data_dir):
-        (data_dir / KEPT_MEMBER).unlink()
+        DISK.rename(data_dir / KEPT_MEMBER, data_dir / _TEMP_FENCE)
         DISK.rename(data_dir / MEMBER, data_dir / KEPT_MEMBER)
-        DISK.write_atomically(data_dir / MEMBER, (0, text))
+        DISK.rename(data_dir / _TEMP_FENCE, data_dir / MEMBER)
 
 
 def remove_fence(data_dir: Path) -> None:
     """Give etcd's directory its name back, and delete what an interrupted fencing has left. Raises OSError."""
     if has_fence(data_dir) and not _exchange_names(data_dir):
-        (data_dir / MEMBER).unlink()
+        DISK.rename(data_dir / MEMBER, data_dir / _TEMP_FENCE)
+    if is_between_renames(data_dir):
         DISK.rename(data_dir / KEPT_MEMBER, data_dir / MEMBER)
-    for name in (KEPT_MEMBER, f"{KEPT_MEMBER}.tmp", f"{MEMBER}.tmp"):
+    for name in (KEPT_MEMBER, f"{KEPT_MEMBER}.tmp", _TEMP_FENCE):
         if file_type(data_dir / name) == stat.S_IFREG:
             (data_dir / name).unlink()
 

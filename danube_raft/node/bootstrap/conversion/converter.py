@@ -56,6 +56,8 @@ class ConversionTask(NamedTuple):
     """The least disk space that a member has for the state in bytes, and that member's name."""
     exposed_member_name: str
     """A member that cannot serve a state with authentication enabled; empty if all can."""
+    term: int
+    """The highest term of any member of etcd. Patroni rejects responses with a lower term than it has seen."""
     quota_bytes: int = 0
     database_path: str = ""
     store_path: str = ""
@@ -132,6 +134,7 @@ def convert(task: ConversionTask, report: Callable[[str, str], None]) -> int:
             report("warning", warning)
     report("progress", f"writing {len(machine.history.records)} keys")
     machine.stored_quota_bytes = task.quota_bytes or machine.stored_quota_bytes
+    machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
     store_path = Path(task.store_path)
     with convert_os_errors(store_path, "write the converted data to"):

@@ -366,4 +366,5 @@ def _create_task(
         min((participant.offer.memory_limit_bytes, participant.name) for participant in participants),
         min((participant.offer.spare_disk_bytes, participant.name) for participant in participants),
         exposed_names[0] if exposed_names else "",
+        max(participant.report.term for participant in participants),
     )
