@@ -1,0 +1,142 @@
+"""The protocol of the conversion in virtual time. `conversion_world.py` checks the invariants at every step.
+
+Set CONVERSION_SEEDS to run more seeds.
+"""
+
+import os
+
+import pytest
+from conversion_world import ConversionWorld
+
+SEEDS = range(int(os.environ.get("CONVERSION_SEEDS", "24")))
+FAULT_COUNT = 30
+LIMIT_MS = 60_000
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    with ConversionWorld(1, tmp_path, monkeypatch) as world:
+        yield world
+
+
+def converge(world):
+    """Restart nodes as a service manager does, and follow the remedy if they reject etcd's data."""
+    deadline = world.now + LIMIT_MS
+    while not world.have_all_joined():
+        assert world.now < deadline, [(host.waiting, host.error) for host in world.hosts]
+        if any(host.error and "provably" in host.error.message for host in world.hosts):
+            assert not world.cluster_id
+            world.return_to_etcd()
+            world.run_etcd(world.hosts)
+        world.start_stopped_hosts()
+        world.run(world.have_all_joined, 500)
+    assert world.run(lambda: all(host.initialised for host in world.hosts), LIMIT_MS)
+    assert not any(host.false_reservations for host in world.hosts)
+    for host in world.hosts:
+        host.stop()
+    assert not world.run_etcd(world.hosts)
+
+
+def inject_fault(world):
+    random = world.random
+    hosts = random.sample(world.hosts, random.randint(1, len(world.hosts)))
+    fault = random.choices(("none", "crash", "stop", "etcd"), (5, 1, 1, 1))[0]
+    if world.have_all_joined() or random.random() < 0.02:
+        world.return_to_etcd()
+        fault = "etcd"
+    if fault != "none":
+        for host in hosts:
+            host.crash() if fault == "crash" or random.random() < 0.5 else host.stop()
+    if fault == "etcd":
+        world.run_etcd(hosts, is_killed=random.random() < 0.2)
+    for host in world.hosts:
+        if not host.up and random.random() < 0.8:
+            host.start()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_invariants_hold_under_random_faults(tmp_path, monkeypatch, seed):
+    with ConversionWorld(seed, tmp_path, monkeypatch, size=(3, 3, 2, 3, 1, 3, 4, 3)[seed % 8]) as world:
+        random = world.random
+        world.loss, world.duplication = random.choice((0, 0.03, 0.1)), 0.1
+        world.delay_ms = (1, random.choice((3, 50, 300)))
+        world.converter_failure_rate = 0.1
+        for host in world.hosts:
+            host.should_crash_at = lambda step: random.random() < (0.015 if step == "fsync" else 0.002)
+        for _ in range(FAULT_COUNT):
+            inject_fault(world)
+            world.run_for(random.randrange(500))
+        world.loss = world.converter_failure_rate = 0
+        for host in world.hosts:
+            host.should_crash_at = lambda _step: False
+        converge(world)
+
+
+def test_report_does_not_outlive_run_of_etcd(world):
+    source, *others = world.hosts
+    world.start_stopped_hosts()
+    assert world.run(lambda: "converting" in source.waiting or source.is_fenced, LIMIT_MS)
+    for host in others:
+        host.crash()
+    assert world.run_etcd(others)
+    converge(world)
+    assert source.founding_record.initialiser != source.identity.node_id
+
+
+def test_stopped_members_stay_fenced_after_agreeing(world):
+    _, *others = world.hosts
+    world.start_stopped_hosts()
+    assert world.run(lambda: all(host.is_fenced for host in others), LIMIT_MS)
+    for host in others:
+        host.stop()
+    assert not world.run_etcd(others)
+    converge(world)
+
+
+def test_member_is_released_when_source_returns_with_new_id(world):
+    source, follower, other = world.hosts
+    world.start_stopped_hosts()
+    assert world.run(lambda: source.is_fenced, LIMIT_MS)
+    other.crash()
+    assert world.run(lambda: follower.is_fenced, LIMIT_MS)
+    source.stop()
+    assert world.run_etcd([source, other])
+    converge(world)
+
+
+def test_lagging_member_is_not_the_source(world):
+    lagging, *others = world.hosts
+    assert world.run_etcd(others)
+    converge(world)
+    assert lagging.founding_record.initialiser != lagging.identity.node_id
+
+
+@pytest.mark.parametrize("cause", ["provably", "out of memory"])
+def test_all_nodes_exit_and_leave_only_files_of_etcd(world, cause):
+    world.run_etcd(world.hosts, is_killed=cause == "provably")
+    world.converter_failure_rate = 1
+    world.start_stopped_hosts()
+    assert world.run(lambda: not any(host.up for host in world.hosts), LIMIT_MS)
+    for host in world.hosts:
+        assert cause in host.error.message
+        assert [path.name for path in host.path.iterdir()] == ["member"]
+
+
+def test_member_that_alone_returned_to_etcd_rejoins(world):
+    converge(world)
+    host = world.hosts[0]
+    host.return_to_etcd()
+    converge(world)
+    assert "whose revision it does not know" in (host.path / "member").read_text()
+
+
+def test_outdated_store_blocks_members_with_newer_data(world):
+    converge(world)
+    outdated, *others = world.hosts
+    for host in others:
+        host.return_to_etcd()
+    world.start_stopped_hosts()
+    world.run_for(3_000)
+    for host in others:
+        assert not host.is_fenced
+        assert f"already runs at {outdated.address}" in host.waiting
