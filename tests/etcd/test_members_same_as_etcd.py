@@ -158,13 +158,16 @@ def add_and_remove_unstarted_voter(launcher):
     launcher.change("remove an unstarted voter", "remove", ID=launcher.ids["c"])
 
 
-def lose_quorum(launcher):
+def move_member_and_lose_quorum(launcher):
+    launcher.change("update a running member", "update", ID=launcher.ids["b"], peerURLs=[launcher.peer_urls["d"]])
     launcher.stop("b")
     until(lambda: not reported_leader(launcher.addresses["a"]), "the loss of the quorum", START_S)
     launcher.change("list without a quorum", "list")
+    launcher.peer_urls["b"] = launcher.peer_urls.pop("d")
     launcher.start("b", "existing", "ab")
     for name in "ab":
         launcher.await_health(name)
+    launcher.change("list after the move", "list", linearizable=True)
 
 
 def remove_first_member(launcher):
@@ -185,7 +188,7 @@ def run_sequence(command, directory):
         change_unstarted_learner(launcher)
         join_and_promote(launcher)
         add_and_remove_unstarted_voter(launcher)
-        lose_quorum(launcher)
+        move_member_and_lose_quorum(launcher)
         remove_first_member(launcher)
         return launcher.responses
 
