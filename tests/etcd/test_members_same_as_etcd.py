@@ -170,15 +170,18 @@ def move_member_and_lose_quorum(launcher):
     launcher.change("list after the move", "list", linearizable=True)
 
 
-def remove_first_member(launcher):
+def remove_leader(launcher):
     def has_moved():
         post_json(launcher.addresses["a"], "maintenance/transfer-leadership", targetID=launcher.ids["b"])
         return {reported_leader(address) for address in launcher.addresses.values()} == {launcher.ids["b"]}
 
     until(has_moved, "b to lead", START_S)
     launcher.record_ids("IDs after the move", "a")
-    launcher.record("remove", launcher.call("b", "cluster/member/remove", ID=launcher.ids["a"]))
-    launcher.record("exit of the removed member", {"code": launcher.processes["a"].wait(START_S)})
+    # kubeadm sends the removal to the member that it removes.
+    launcher.record("remove", launcher.call("b", "cluster/member/remove", ID=launcher.ids["b"]))
+    launcher.record("exit of the removed member", {"code": launcher.processes["b"].wait(START_S)})
+    launcher.await_health("a")
+    launcher.change("list after the removal", "list", linearizable=True)
 
 
 def run_sequence(command, directory):
@@ -189,7 +192,7 @@ def run_sequence(command, directory):
         join_and_promote(launcher)
         add_and_remove_unstarted_voter(launcher)
         move_member_and_lose_quorum(launcher)
-        remove_first_member(launcher)
+        remove_leader(launcher)
         return launcher.responses
 
 

@@ -6,7 +6,8 @@
   the configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over
   its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
-- A removed node learns of its removal from its own log or from another node, and exits.
+- A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
+  leaves time for the response to a MemberRemove that it has served itself, as etcd does.
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
   replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
 - Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
@@ -46,6 +47,7 @@ from danube_raft.wire.status import ConsensusStatus
 PROBE_INTERVAL_MS = 1_000
 SEED_PROBE_INTERVAL_MS = 5_000
 JOIN_INTERVAL_MS = 100
+REMOVAL_EXIT_DELAY_MS = 1_000
 REJOIN_HINT = (
     "To add this host again, move its data directory away and restart the node; it logs the command that adds it. "
     "On Kubernetes, delete the pod's volume claim and the pod"
@@ -86,6 +88,7 @@ class Discovery:
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._config.raft_address)
         self._next_probe_at = self._next_join_due_at = 0
+        self._exit_at = NEVER
         self._key_recipients: set[str] | None = None
         self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
@@ -107,7 +110,7 @@ class Discovery:
         return any(member.node_id != self._identity.node_id for member in self._nodes.configuration.members)
 
     def next_timer(self) -> int:
-        return min(self._next_probe_at, self._next_join_due_at)
+        return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
 
     def tick(self, core: Core, feature_level: int, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
@@ -119,8 +122,9 @@ class Discovery:
                 f"this node advertises {self._config.raft_address}, to which the other members of its cluster cannot "
                 "connect: advertise the node's host and a fixed port"
             )
-        if core.role != "leader":
-            self._raise_if_removed(core)
+        if core.role != "leader" and self._is_about_to_exit(core, now):
+            self._next_probe_at = self._next_join_due_at = NEVER
+            return []
         self._send_probes(core, now)
         if self._config.has_key_delivery:
             self._report_key_recipients(core, now)
@@ -297,6 +301,18 @@ class Discovery:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
         _, newest_configuration = max(core.committed_configuration, self._nodes.remote_configuration)
         return newest_configuration
+
+    def _is_about_to_exit(self, core: Core, now: int) -> bool:
+        """Whether this node is removed and delays its exit. Raises RemovedFromCluster or RaftStateLost afterward."""
+        try:
+            self._raise_if_removed(core)
+        except RemovedFromCluster:
+            self._exit_at = min(self._exit_at, now + REMOVAL_EXIT_DELAY_MS)
+            if not self._config.etcd_listen or now >= self._exit_at:
+                raise
+            return True
+        self._exit_at = NEVER
+        return False
 
     def _raise_if_removed(self, core: Core) -> None:
         node_id = self._identity.node_id

@@ -19,7 +19,7 @@ from danube_raft.errors import MemberExists, MemberNotFound, MembersChanging, No
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.maintenance import read_status_as_admin
-from danube_raft.node.etcd.records import EtcdError, server_error, with_header
+from danube_raft.node.etcd.records import HEADER_IDS, EtcdError, server_error, with_header
 from danube_raft.node.etcd.service import (
     NODE_REQUEST_TIMEOUT_MS,
     Client,
@@ -42,7 +42,7 @@ from danube_raft.wire.cluster_operations import (
 from danube_raft.wire.entry import ETCD_MEMBERS_FEATURE_LEVEL, EtcdMember
 from danube_raft.wire.feature_levels import feature_level_error
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
-from danube_raft.wire.status import MemberChangeProgress
+from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
 MAX_MEMBER_ID = (1 << 64) - 1
 MAX_LEADER_REQUEST_ATTEMPTS = 30
@@ -93,6 +93,12 @@ def _fill_member_list(response: Any, reply: WireReply, except_member_id: int = 0
             )
     with_header(response, reply).header.revision = 0
     return response
+
+
+def _has_lost_member_id(status: NodeStatus, member_id: int) -> bool:
+    """Whether this node had the member ID, and its committed configuration no longer lists it."""
+    listed_ids = [member["member_id"] for member in status.get("etcd_members", ())]
+    return member_id == HEADER_IDS.member_id and bool(listed_ids) and member_id not in listed_ids
 
 
 def list_members(request: Any) -> Procedure:
@@ -202,6 +208,11 @@ class _MemberChange:
                 failure_count = 0
                 self._raise_if_timed_out(progress)
             yield from _wait_before_retry()
+            if self._change.action == "remove" and self._may_have_started:
+                # The leader no longer responds to a node that it has removed.
+                reply = yield from read_status_as_admin()
+                if _has_lost_member_id(parse_status(reply), self._change.member_id):
+                    return reply
 
     def _raise_if_timed_out(self, progress: MemberChangeProgress) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
