@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ def run_guide_commands(commands, host, version=NEWEST):
         "NAME": host.name,
         "PEER_URL": host.peer_url,
         "INITIAL_CLUSTER": host.flags["initial-cluster"],
+        "TOKEN": "etcd-cluster",
         "ETCDCTL_ENDPOINTS": f"http://{host.address}",
     }
     result = subprocess.run(
@@ -59,16 +61,25 @@ def write_and_stop(hosts, version=NEWEST):
     return states
 
 
+def read_term(host):
+    return int(host.call("kv/range", key=encode("key"))["header"]["raft_term"])
+
+
 @pytest.mark.parametrize("version", ETCD_VERSIONS)
 def test_single_member_converts_and_returns_to_etcd(tmp_path, version):
     with Hosts(tmp_path, 1) as hosts:
         (host,) = hosts
         states = write_and_stop(hosts, version)
+        # The restart raises the term above the one in the database.
+        hosts.run(etcd_program(version))
+        term = read_term(host)
+        hosts.stop()
         (host.data_dir / "notes.txt").write_text("mine")
         etcd_files = hash_files(host.data_dir / "member")
         host.flags["initial-cluster-state"] = "existing"
         hosts.run(*DANUBE_RAFT)
         assert hosts.read_states() == states
+        assert read_term(host) >= term
         assert host.call("kv/range", key=encode("key"), revision=3)["kvs"][0]["value"] == encode("old")
         assert host.call("lease/timetolive", ID=77, keys=True)["keys"] == [encode("leased")]
         assert host.call("auth/user/list")["users"] == ["root"]
@@ -112,6 +123,29 @@ def test_cluster_converts_again_after_each_way_back(tmp_path):
             run_guide_commands(RESTORE_SNAPSHOT, host)
         hosts.run(etcd_program(NEWEST))
         assert [list(state[2:]) for state in hosts.read_states()] == [data] * 3
+
+
+def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
+    with Hosts(tmp_path, 1) as hosts:
+        (host,) = hosts
+        states = write_and_stop(hosts)
+        hosts.run(etcd_program(NEWEST))
+        run_guide_commands(SAVE_SNAPSHOT, host)
+        hosts.stop()
+        shutil.rmtree(host.data_dir / "member")
+        (host.data_dir / "member").touch()
+        run_guide_commands(RESTORE_SNAPSHOT, host)
+        files = hosts.hash_files()
+        command = [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", host.data_dir]
+        command += ["--raft-listen", host.peer_url.removeprefix("http://"), "--client-listen", host.address]
+        result = subprocess.run(
+            [*command, "--health-listen", ""], capture_output=True, text=True, timeout=START_S, check=False
+        )
+        assert (result.returncode, hosts.hash_files()) == (2, files)
+        assert "stop etcd on all members and set convert_etcd_data" in result.stderr
+        hosts.run(*DANUBE_RAFT)
+        assert hosts.read_states() == states
+        assert host.call("lease/timetolive", ID=77, keys=True)["keys"] == [encode("leased")]
 
 
 def test_restored_snapshot_replaces_converted_store(tmp_path):
