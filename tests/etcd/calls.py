@@ -40,17 +40,25 @@ def _mask_cluster_fields(message):
     return {name: name in varying_fields or _mask_cluster_fields(value) for name, value in message.items()}
 
 
+def _connect(address):
+    """`address` is `host:port`, or an object that opens the connection itself, such as `etcd_member.Endpoint`."""
+    if not isinstance(address, str):
+        return address.connect()
+    host, port = address.split(":")
+    connection = socket.create_connection((host, int(port)), START_S)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
 class GrpcCall:
     """One call on a connection of its own."""
 
     def __init__(self, address, method, metadata=None, use_gzip=False):
-        host, port = address.split(":")
-        self._socket = socket.create_connection((host, int(port)), START_S)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket = _connect(address)
         self._method, self._use_gzip = METHODS[GRPC_PATHS[method]], use_gzip
         self._h2, self._data, self._headers = H2Connection(), bytearray(), {}
         self._h2.initiate_connection()
-        headers = {":method": "POST", ":scheme": "http", ":authority": address, ":path": GRPC_PATHS[method]}
+        headers = {":method": "POST", ":scheme": "http", ":authority": str(address), ":path": GRPC_PATHS[method]}
         headers |= {"content-type": "application/grpc", "te": "trailers", **(metadata or {})}
         headers |= {"grpc-encoding": "gzip"} if use_gzip else {}
         self._h2.send_headers(1, list(headers.items()))
@@ -92,6 +100,7 @@ class GrpcCall:
     def receive(self):
         """The next response or the failure; None: the call has succeeded."""
         while len(self._data) < (end := 5 + int.from_bytes(self._data[1:5])):
+            assert self._headers.get(b":status", b"200") == b"200", "the response is not gRPC"
             if (code := self._headers.get(b"grpc-status")) == b"0":
                 return None
             if code:
@@ -107,7 +116,8 @@ class JsonCall:
     """A call through the JSON gateway, with a single request. A failure also has the HTTP status."""
 
     def __init__(self, address, method, metadata=None):
-        self._connection = http.client.HTTPConnection(address, timeout=START_S)
+        self._connection = http.client.HTTPConnection(str(address), timeout=START_S)
+        self._connection.sock = _connect(address)
         self._path = JSON_PATHS[GRPC_PATHS[method]]
         self._headers = {f"Grpc-Metadata-{name}": value for name, value in (metadata or {}).items()}
         self._response = None

@@ -5,16 +5,20 @@ import logging
 import re
 import shutil
 import socket
+import ssl
 import time
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 import pytest
 from certificates import client_context, issue, settings
+from peer_ca import PeerCa
 
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.grpc import listener
 from danube_raft.grpc.port import GrpcPort
+from danube_raft.node.etcd.auto_tls import provide_certificate
 from danube_raft.node.etcd.tls import Certificates, certificate_user
 from danube_raft.wire.x509 import earliest_expiry
 
@@ -52,7 +56,10 @@ async def serving_port(certificates, connections_max=10):
 
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
-        address, port = bound_socket.getsockname(), GrpcPort(serve, connections_max, certificate_user)
+        address, port = (
+            bound_socket.getsockname(),
+            GrpcPort(serve, connections_max, certificate_user, certificates.describe_rejection),
+        )
         await port.listen(bound_socket, lambda: certificates.context)
         try:
             yield address, connect
@@ -161,3 +168,50 @@ def test_pem_file_expiry_is_earliest_certificate_expiry(tmp_path, days):
 def test_etcd_certificates_admin_setting_requires_client_ca():
     with pytest.raises(ConfigInvalid, match="needs etcd_client_ca_file"):
         load(flags={"etcd_listen": "127.0.0.1:2379", "etcd_certificates_admin": True})
+
+
+@pytest.fixture
+def revoking_ca(files):
+    """A client CA with an empty revocation list, the port's certificates, and a context for each of two users."""
+    ca, contexts = PeerCa(files / "clients"), []
+    for name in ("ann", "bob"):
+        issued = ca.issue(name)
+        contexts.append(client_context(files))
+        contexts[-1].load_cert_chain(issued["raft_cert_file"], issued["raft_key_file"])
+    client_files = {"etcd_client_ca_file": str(ca.root_file), "etcd_client_crl_file": ca.revoke()}
+    return ca, Certificates(Config(**settings(files) | client_files)), *contexts
+
+
+async def test_revocation_applies_while_the_server_key_is_missing(files, revoking_ca):
+    ca, certificates, ann, bob = revoking_ca
+    async with serving_port(certificates) as (_, connect):
+        assert await connect(ann) == ("host1", "ann")
+        (files / "host1-key.pem").unlink()
+        ca.revoke("ann")
+        certificates.refresh()
+        assert [await connect(ann), await connect(bob)] == [None, ("host1", "bob")]
+
+
+@pytest.mark.parametrize("content", [None, b"", b"no list"])
+async def test_unusable_revocation_list_rejects_all_until_repaired(revoking_ca, caplog, content):
+    ca, certificates, ann, _ = revoking_ca
+    async with serving_port(certificates) as (_, connect):
+        (ca.directory / "crl.der").unlink()
+        if content is not None:
+            (ca.directory / "crl.der").write_bytes(content)
+        certificates.refresh()
+        certificates.refresh()
+        assert await connect(ann) is None
+        assert sum("rejects all client certificates" in message for message in caplog.messages) == 1
+        ca.revoke()
+        certificates.refresh()
+        assert await connect(ann) == ("host1", "ann")
+
+
+async def test_auto_tls_certificate_is_valid_and_kept_across_starts(tmp_path):
+    config = Config(data_dir=str(tmp_path), etcd_listen="https://127.0.0.1:2379", etcd_auto_tls=True)
+    context = ssl.create_default_context(cafile=provide_certificate(config).etcd_cert_file)
+    restarted_config = provide_certificate(config)
+    assert Path(restarted_config.etcd_cert_file) == tmp_path / "fixtures" / "client" / "cert.pem"
+    async with serving_port(Certificates(restarted_config)) as (_, connect):
+        assert await connect(context) == ("danube-raft", None)

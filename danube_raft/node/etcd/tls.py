@@ -3,6 +3,9 @@
 The files are compared by content, so a rewrite, a rename and a swapped symlink all count as a change. A new context
 replaces the old one only if all files load together. It applies to new connections; open connections keep their
 certificates, as in etcd.
+
+The revocation list is reloaded separately, so that a broken certificate file cannot delay a revocation. As in etcd, all
+client certificates are rejected while the list cannot be read.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from danube_raft.config.certificates import read_revoked_client_serials, server_
 from danube_raft.config.peer_certificates import split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
-from danube_raft.wire.x509 import earliest_expiry, is_valid_for_host
+from danube_raft.wire.x509 import earliest_expiry, is_valid_for_host, parse_revoked_serials
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -33,7 +36,9 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
-        self._revoked_serials = frozenset[int]()
+        self._revoked_serials: frozenset[int] | None = read_revoked_client_serials(config)
+        """None while the revocation list cannot be read."""
+        self._last_crl_content: bytes | None = None
         self._last_file_contents: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
@@ -58,11 +63,13 @@ class Certificates:
         certificate = session.getpeercert()
         if not certificate:
             return ""
-        if self._revoked_serials:
+        if (revoked_serials := self._revoked_serials) is None:
+            return "etcd_client_crl_file cannot be used"
+        if revoked_serials:
             # The public method exists only since Python 3.13, and returns undecoded certificates.
             chain = [link.get_info() for link in session._sslobj.get_unverified_chain() or ()]  # noqa: SLF001
             for link in (certificate, *chain):
-                if int(link["serialNumber"], 16) in self._revoked_serials:
+                if int(link["serialNumber"], 16) in revoked_serials:
                     return f"the serial number {link['serialNumber']} is revoked in etcd_client_crl_file"
         names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
         ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
@@ -75,6 +82,7 @@ class Certificates:
         """Reload the files if they have changed. Blocks on the file system."""
         if self.context is None:
             return
+        self._refresh_revoked_serials()
         try:
             contents = self._read_files()
             if contents != self._last_file_contents and self._load(contents):
@@ -84,9 +92,20 @@ class Certificates:
                 log.warning("the etcd port keeps its previous certificates: %s", error.message)
             self.report = self.report | {"etcd_reload_error": error.message}
 
+    def _refresh_revoked_serials(self) -> None:
+        if not (path := self._config.etcd_client_crl_file):
+            return
+        try:
+            if (content := Path(path).read_bytes()) != self._last_crl_content:
+                self._revoked_serials, self._last_crl_content = parse_revoked_serials(content), content
+        except (OSError, ValueError) as error:
+            if self._revoked_serials is not None:
+                log.warning("the etcd port rejects all client certificates, because %s cannot be used: %s", path, error)
+            self._revoked_serials = self._last_crl_content = None
+
     def _read_files(self) -> tuple[bytes, ...]:
         config = self._config
-        paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file, config.etcd_client_crl_file)
+        paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file)
         try:
             return tuple(Path(path).read_bytes() if path else b"" for path in paths)
         except OSError as error:
@@ -96,12 +115,12 @@ class Certificates:
     def _load(self, contents: tuple[bytes, ...]) -> bool:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
         self._last_file_contents = contents
-        context, revoked_serials = server_context(self._config), read_revoked_client_serials(self._config)
+        context = server_context(self._config)
         if self._read_files() != contents:
             self._last_file_contents = ()
             return False
-        chain_pem, _, client_ca_pem, _ = contents
-        self.context, self._revoked_serials = context, revoked_serials
+        chain_pem, _, client_ca_pem = contents
+        self.context = context
         self.report = {
             "etcd_certificate_expiry_seconds": earliest_expiry(chain_pem),
             "etcd_client_ca_expiry_seconds": earliest_expiry(client_ca_pem),

@@ -48,6 +48,8 @@ class EtcdProcess:
         self._render_metrics = render_metrics
         self.failure = ""
         """Why the process last exited; empty once its port listens."""
+        self.error: errors.DanubeRaftError | None = None
+        """The error that the process reported before its last exit."""
         self._url = url
         self._child: Child | None = None
         self._next_start_at = 0
@@ -108,7 +110,7 @@ class EtcdProcess:
         if self._ready_at and now - self._ready_at > RESTART_DELAY_MAX_MS:
             self._restart_delay_ms = RESTART_DELAY_MIN_MS
         log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
-        self.failure = reason
+        self.failure, self.error = reason, child.error
         self._next_start_at, self._ready_at = now + self._restart_delay_ms, 0
         self._restart_delay_ms = min(2 * self._restart_delay_ms, RESTART_DELAY_MAX_MS)
         self._kill_and_close(child)

@@ -201,9 +201,8 @@ class Supervisor:
             reason = error.message
         if reason is None:
             return None
-        return BootOutcome(
-            reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, bool(self._first_ready_at)
-        )
+        has_served = bool(self._first_ready_at) if self._config.has_client_port else self._has_notified_systemd_ready
+        return BootOutcome(reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served)
 
     def _start_core_processes(self) -> None:
         boot = next_boot(self._config, self._data_dir, self._cluster_keys, read_only=self._full_disk.read_only)
@@ -278,6 +277,7 @@ class Supervisor:
             previous_check_at = now
             if restart := self._etcd_process.monitor(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
+                self._fail_if_etcd_port_cannot_open()
             self._view.etcd = self._etcd_process.view
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
@@ -289,6 +289,13 @@ class Supervisor:
             if stuck_child is not None:
                 self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())
                 return self._dump_stacks(stuck_child, now)
+
+    def _fail_if_etcd_port_cannot_open(self) -> None:
+        """Like etcd, a node whose only client port is the etcd port exits if it cannot open that port at the start."""
+        error = self._etcd_process.error
+        is_required = not self._config.has_client_port and not self._has_notified_systemd_ready
+        if is_required and isinstance(error, errors.PortInUse | errors.ConfigInvalid):
+            raise error
 
     def _describe_root_cause_exit(self, exited_child: Child) -> str:
         """Describe the exit that caused the others.

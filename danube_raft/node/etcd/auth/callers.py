@@ -56,7 +56,11 @@ class Callers:
     def client_for_request(self, exchange: Exchange) -> Client:
         """The sender of a request."""
         fields = exchange.headers.fields
-        token_header = fields.get("token") or fields.get("grpc-metadata-token") or fields.get("authorization")
+        token_header = (
+            fields.get("token")
+            or fields.get("grpc-metadata-token")
+            or fields.get("authorization", fields.get("grpc-metadata-authorization"))
+        )
         if token_header is not None and len(token_header) > MAX_TOKEN_CHARACTERS:
             token_header = ""
         client = self._client_cache.get((exchange.caller, token_header))
