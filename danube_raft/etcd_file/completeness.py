@@ -34,7 +34,7 @@ from collections.abc import Iterable, Sequence
 from itertools import permutations
 from typing import Final, NamedTuple
 
-from danube_raft.etcd_file.member_dir import LogPosition, MemberDirReport
+from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 
 _RESTART_REMEDY: Final = (
@@ -76,7 +76,7 @@ def _voters(candidate: MemberDirReport) -> list[StoredMember]:
     return [member for member in candidate.members if not member.is_learner]
 
 
-def _may_be_committed_after(position: LogPosition, index: int, min_term: int) -> bool:
+def _may_be_committed_after(position: EtcdLogPosition, index: int, min_term: int) -> bool:
     return position.entry_index > index and position.term >= min_term
 
 

@@ -43,6 +43,7 @@ _LEASE_GRANT: Final = 8
 _LEASE_REVOKE: Final = 9
 _ALARM: Final = 10
 _LEASE_CHECKPOINT: Final = 11
+_AUTH_ENABLE: Final = 1000
 _MEMBER_ATTRIBUTES: Final = 1301
 _REQUESTS_WITHOUT_EFFECT: Final = {
     3: "range",
@@ -65,6 +66,7 @@ class PlainEffect(Enum):
 
     NONE = "none"
     WRITE = "write"
+    AUTH_ENABLE = "auth enable"
     V2_WRITE = "v2 write"
 
 
@@ -106,7 +108,7 @@ class EtcdEntry(NamedTuple):
     @property
     def is_write(self) -> bool:
         """Whether the entry can change the data that is converted."""
-        return self.effect is PlainEffect.WRITE or isinstance(self.effect, WriteEffect)
+        return self.effect in (PlainEffect.WRITE, PlainEffect.AUTH_ENABLE) or isinstance(self.effect, WriteEffect)
 
 
 def classify_entry(entry_type: int, data: bytes) -> EntryEffect:
@@ -155,7 +157,7 @@ def _classify_request(field_number: int, request: bytes) -> EntryEffect:
         return MemberAttributes(
             member_id, name.decode(errors="replace"), tuple(url.decode(errors="replace") for url in client_urls)
         )
-    return PlainEffect.WRITE
+    return PlainEffect.AUTH_ENABLE if field_number == _AUTH_ENABLE else PlainEffect.WRITE
 
 
 def _integer_field(request: bytes, field_number: int) -> int:

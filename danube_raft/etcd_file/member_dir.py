@@ -8,8 +8,9 @@ The report describes one member. `completeness` compares the reports of all memb
 
 etcd 3.4 stores the consistent index only with a change of keys, users or roles, and later versions only with some write
 to the database. The *applied index* of the report therefore extends it over the committed entries that would not change
-this database: entries that are no writes, grants of leases that it has, revocations of leases that it lacks, and
-compactions that it has scheduled. Whether or not etcd has applied them, the database equals the state after them.
+this database: entries that are no writes, grants of leases that it has, revocations of leases that it lacks,
+compactions that it has scheduled, and `auth enable` if it has authentication enabled. Whether or not etcd has applied
+them, the database equals the state after them.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ FIRST_TERM: Final = 1
 """The term of the entries that a bootstrap or a restore generates. Every leader has a higher term."""
 
 
-class LogPosition(NamedTuple):
+class EtcdLogPosition(NamedTuple):
     """The index and term of an entry; zeros if there is no such entry."""
 
     entry_index: int = 0
@@ -73,9 +74,9 @@ class MemberDirReport(NamedTuple):
     """The database holds the result of every entry up to this index. At least `members_index`."""
     applied_term: int
     """The term of entry `members_index`, so a lower bound for the term of every later committed entry."""
-    last_write: LogPosition
+    last_write: EtcdLogPosition
     """The last write in the log, committed or not."""
-    last_membership_change: LogPosition
+    last_membership_change: EtcdLogPosition
     committed_write_index: int
     """The last write that the WAL marks as committed."""
     committed_membership_index: int
@@ -108,8 +109,8 @@ class MemberDirReport(NamedTuple):
             report = codec.as_named_tuple(cls, codec.unpack(data))
             report = report._replace(
                 members=tuple(StoredMember(*fields) for fields in report.members),
-                last_write=LogPosition(*report.last_write),
-                last_membership_change=LogPosition(*report.last_membership_change),
+                last_write=EtcdLogPosition(*report.last_write),
+                last_membership_change=EtcdLogPosition(*report.last_membership_change),
             )
         except TypeError:
             raise codec.Malformed("the report on an etcd data directory has the wrong shape") from None
@@ -118,7 +119,7 @@ class MemberDirReport(NamedTuple):
 
 
 _SAMPLE_REPORT: Final = MemberDirReport(
-    0, 0, 0, (StoredMember(0, "", ("",), ("",)),), (0,), 0, 0, 0, LogPosition(), LogPosition(), 0, 0, 0, b""
+    0, 0, 0, (StoredMember(0, "", ("",), ("",)),), (0,), 0, 0, 0, EtcdLogPosition(), EtcdLogPosition(), 0, 0, 0, b""
 )
 
 
@@ -199,6 +200,7 @@ class _Database:
         self.revision = max(1, self.compaction_revision, int.from_bytes(file.last_key(buckets.KEYS)[:8]))
         leases = (protobuf.decode(data, 0, 0, 0) for _, data in file.items(buckets.LEASES))
         self.remaining_s_by_lease: dict[int, int] = {lease_id: remaining_s for lease_id, _, remaining_s in leases}
+        self.is_auth_enabled = dict(file.items(buckets.AUTH)).get(buckets.AUTH_ENABLED_KEY) == b"\1"
         self.has_corrupt_alarm = any(
             protobuf.decode(alarm, 0, 0)[1] == CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS)
         )
@@ -209,8 +211,7 @@ class _Database:
     def hash_data(self) -> bytes:
         with _open_database(self.path) as file:
             reader = BoltReader(file.fileno())
-            is_auth_enabled = dict(reader.items(buckets.AUTH)).get(buckets.AUTH_ENABLED_KEY) == b"\1"
-            digest = hashlib.sha256(codec.pack((self.compaction_revision, is_auth_enabled)))
+            digest = hashlib.sha256(codec.pack((self.compaction_revision, self.is_auth_enabled)))
             for bucket in (buckets.KEYS, buckets.LEASES, buckets.USERS, buckets.ROLES):
                 for key, value in reader.items(bucket):
                     digest.update(codec.pack((bucket, key, value)))
@@ -267,7 +268,7 @@ class _Replay:
         self._is_beyond_database = False
         self._missing_lease_ids: set[int] = set()
         """Granted leases that the database lacks. It matches the log again once they are revoked."""
-        self.position = LogPosition(snapshot.last_index, snapshot.last_term)
+        self.position = EtcdLogPosition(snapshot.last_index, snapshot.last_term)
         self.last_write = self.last_membership_change = self.position
         self.has_v2_keys = snapshot.has_v2_keys
         self.has_only_initial_entries = snapshot.last_term <= FIRST_TERM
@@ -281,9 +282,9 @@ class _Replay:
     def note(self, entry: EtcdEntry) -> None:
         """Record that the log holds an entry."""
         if entry.is_write:
-            self.last_write = LogPosition(entry.entry_index, entry.term)
+            self.last_write = EtcdLogPosition(entry.entry_index, entry.term)
         elif isinstance(entry.effect, EtcdConfChange):
-            self.last_membership_change = LogPosition(entry.entry_index, entry.term)
+            self.last_membership_change = EtcdLogPosition(entry.entry_index, entry.term)
         self.has_v2_keys |= entry.effect is PlainEffect.V2_WRITE
         self.has_only_initial_entries &= entry.term <= FIRST_TERM
 
@@ -301,7 +302,7 @@ class _Replay:
             self._membership.apply_change(effect)
             self._has_unpublished_members = True
         if not self._missing_lease_ids:
-            self.position = LogPosition(entry.entry_index, entry.term)
+            self.position = EtcdLogPosition(entry.entry_index, entry.term)
             if self._has_unpublished_members:
                 self._publish_members()
 
@@ -319,6 +320,8 @@ class _Replay:
                 return not any(map(leases.get, lease_ids))
             case CompactionEffect(revision):
                 return revision <= self._database.compaction_revision
+            case PlainEffect.AUTH_ENABLE:
+                return self._database.is_auth_enabled
             case EtcdConfChange() as change:
                 return not self._may_exceed_learner_limit(change)
         return not entry.is_write

@@ -74,6 +74,7 @@ def test_v2_key_in_log_of_any_member_prevents_conversion(inspect):
         pytest.param(files.request_data(8, 60, 6), False, id="grant of an absent lease"),
         pytest.param(files.request_data(9, 5), False, id="revocation of a stored lease"),
         pytest.param(files.request_data(7, 1), False, id="compaction"),
+        pytest.param(b"\xc2\x3e\x00", False, id="auth enable that the database lacks"),
         pytest.param(files.request_data(6), False, id="transaction"),
         pytest.param(files.request_data(15), False, id="unknown request"),
     ],

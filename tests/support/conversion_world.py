@@ -13,7 +13,7 @@ from bootstrap_world import STARTUP_MS, BootstrapWorld, CrashError, Host
 
 from danube_raft.config import Config
 from danube_raft.errors import OutOfMemory
-from danube_raft.etcd_file.member_dir import LogPosition, MemberDirReport
+from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 from danube_raft.node.boot import Identity, reply_to_prepare_init
 from danube_raft.node.bootstrap.conversion.handler import ConversionBootstrap
@@ -231,7 +231,7 @@ class ConversionWorld(BootstrapWorld):
             host.write_report(
                 MemberDirReport(
                     ETCD_CLUSTER_ID, host.member_id, ETCD_TERM, members, (), index, index, ETCD_TERM,
-                    LogPosition(self.acknowledged_revision, ETCD_TERM), LogPosition(1, 1), index, 1, index, b"",
+                    EtcdLogPosition(self.acknowledged_revision, ETCD_TERM), EtcdLogPosition(1, 1), index, 1, index, b"",
                 )
             )  # fmt: skip
         return True
