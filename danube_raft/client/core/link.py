@@ -179,6 +179,17 @@ def _socket_limit_error(error: zmq.ZMQError | RuntimeError) -> Overloaded:
     return Overloaded(f"cannot create a socket or thread for a connection: {reason} (see `ulimit -n` and `ulimit -u`)")
 
 
+def _find_ipc_url(endpoint: str) -> str | None:
+    """Return ZeroMQ's address of a Unix socket, or None if its directory is inaccessible.
+
+    Must run shielded, because a signal handler's TimeoutError is an OSError too.
+    """
+    try:
+        return ipc_url(endpoint)
+    except OSError:
+        return None
+
+
 class Link:
     """One connection, from the first attempt until it is closed. A host name is first resolved to an address.
 
@@ -201,12 +212,12 @@ class Link:
         if registry is not None:
             registry.add(self)
         try:
-            self._is_open(context)
+            self._open(context)
         except Rejected:
             self.close()
             raise
 
-    def _is_open(self, context: zmq.Context[Any]) -> None:
+    def _open(self, context: zmq.Context[Any]) -> None:
         _configure_dealer(self.socket, context, self._curve_key)
         self.socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MAX_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT_MS)
@@ -232,10 +243,13 @@ class Link:
 
     def _connect(self) -> None:
         self.socket.ipv6 = self._address.startswith("[")
-        try:
-            self.socket.connect(ipc_url(self._address) if is_unix_endpoint(self._address) else f"tcp://{self._address}")
-        except OSError:
+        address = self._address
+        url = run_shielded(_find_ipc_url, address) if is_unix_endpoint(address) else f"tcp://{address}"
+        if url is None:
             self._address = ""
+            return
+        try:
+            self.socket.connect(url)
         except zmq.ZMQError as error:
             self.close()
             raise InvalidArgument(f"endpoint {self.endpoint!r}: {error.strerror}") from None
