@@ -81,6 +81,7 @@ def root(tmp_path_factory):
 
 
 KEY, NAME, LEADER = {"key": b"x"}, {"name": b"e"}, {"leader": {"name": b"e", "key": b"e/1", "rev": 1}}
+PEER_URLS = {"peerURLs": ["http://127.0.0.1:1"]}
 USER_METHODS = {
     "Cluster/MemberList": {}, "Maintenance/Status": {}, "Maintenance/Alarm": {}, "Lease/LeaseGrant": {"TTL": 2},
     "Lease/LeaseTimeToLive": {"ID": 1}, "Lease/LeaseKeepAlive": {"ID": 1},
@@ -89,7 +90,8 @@ PERMISSION_METHODS = {
     **dict.fromkeys(("KV/Range", "KV/RangeStream", "KV/Put", "KV/DeleteRange", "Lock/Unlock"), KEY),
     **dict.fromkeys(("Lock/Lock", "Election/Campaign", "Election/Leader", "Election/Observe"), NAME),
     "Election/Proclaim": LEADER, "Election/Resign": LEADER, "KV/Txn": {"compare": [KEY]},
-    "Watch/Watch": {"create_request": KEY}, "Cluster/MemberAdd": {"peerURLs": ["http://127.0.0.1:1"]},
+    "Watch/Watch": {"create_request": KEY},
+    **dict.fromkeys(("Cluster/MemberAdd", "Cluster/MemberUpdate"), PEER_URLS),
 }  # fmt: skip
 """Other calls are tested with an empty request."""
 OPEN_METHODS = ("Auth/Authenticate", "Auth/AuthStatus", "Health/Check", "Health/Watch")

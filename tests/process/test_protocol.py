@@ -22,6 +22,7 @@ from danube_raft.errors import (
     MemberNotFound,
     Overloaded,
     PermissionDenied,
+    Timeout,
 )
 from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL
@@ -40,6 +41,7 @@ EXPECTED_ERRORS = {
     "user_key_add": InvalidArgument,  # there is no such user
     "change_members": MemberNotFound,
     "change_etcd_members": MemberNotFound,
+    "member_report": Timeout,  # there is no such member
 }
 """The errors with which a new node rejects some of the recorded requests."""
 

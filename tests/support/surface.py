@@ -319,6 +319,7 @@ class _FullReport(Mapping[str, Any]):
         return {
             "members": [{"node_id": 9, "lag_entries": 1}],
             "alarms": [],
+            "etcd_members": [{"member_id": os.getpid(), "is_learner": False}],
             "counters": {"any": 1},
             "request_errors": {"Any": 1},
         }.get(name, os.getpid())

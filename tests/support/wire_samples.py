@@ -37,11 +37,11 @@ PEER: list[peer.Message] = [
     peer.Join("learner", "a:1", "a:2", (3, 4)),
     peer.LaterBoot(5),
     peer.AskLeader((7, 2, 5), b"\x91\xa7members"),
-    peer.ReportRequest((7, 2, 5), "status"),
-    peer.ReportReply((7, 2, 5), b"\x81\xa4term\x03"),
     peer.LeaderReply((7, 2, 5), b"\x92\x00\xc0"),
     peer.CompareLog(6, 7, TERM_STARTS, 9, 9, b"c"),
     peer.CompareLogReply(6, TERM_STARTS, 10, b"c"),
+    peer.ReportRequest((7, 2, 5), "status"),
+    peer.ReportReply((7, 2, 5), b"\x81\xa4term\x03"),
 ]
 
 LEASE = 3
@@ -111,7 +111,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "status": ((), ()),
     "diagnostics": ((), ()),
     "usage": ((), ()),
-    "member_report": ((7, "status"), ()),
+    "member_report": ((7, "status"), (7, "status")),
     "lock_list": ((), ("",)),
     "whoami": ((), ()),
     "members": ((), ()),
