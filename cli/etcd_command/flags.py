@@ -206,14 +206,14 @@ _REJECTED_FLAGS = (
 
 _IGNORED_FLAGS = (
     *_ignored("Every write is fsynced.", {"unsafe-no-fsync": BOOL}),
-    *_ignored("With `https` peer URLs and a certificate, peers always authenticate each other.",
+    *_ignored("With `https` peer URLs and `--peer-cert-file`, peer certificates are always required.",
         {"peer-client-cert-auth": BOOL}),
     *_ignored("etcd uses this certificate only to connect its JSON gateway to itself.",
         {"client-cert-file": PATH, "client-key-file": PATH}),
     *_ignored("A generated certificate is valid for 100 years. It proves no identity, whatever its age.",
         {"self-signed-cert-validity": UINT}),
     *_ignored("Requests from web pages are always rejected.", {"cors": LIST}),
-    *_ignored("Every new cluster gets a random ID, and nodes reject the messages of other clusters.",
+    *_ignored("A new cluster gets a random ID, and an existing or converted cluster keeps its ID.",
         {"initial-cluster-token": TEXT}),
     *_ignored("Pre-vote and the quorum check of membership changes are always on.",
         {"pre-vote": BOOL, "strict-reconfig-check": BOOL}),

@@ -132,6 +132,13 @@ def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -
         flag, origin = FLAGS[name], options.origin(name)
         if flag.limit and value > flag.limit:
             options.warnings.append(f"{origin} is ignored, and requests beyond the fixed limit of {flag.limit:,} fail")
+        elif name == "peer-client-cert-auth" and Scope.PEER_TLS in scopes and options["peer-cert-file"]:
+            options.notices.append(f"peer certificates are always required, with or without {origin}")
+        elif name == "peer-client-cert-auth" and value:
+            cause = "generated certificates prove no identity" if Scope.PEER_TLS in scopes else "no peer URL uses TLS"
+            options.warnings.append(f"{origin} is ignored, because {cause}")
+        elif name == "initial-cluster-token" and Scope.NEW_MEMBER not in scopes:
+            options.notices.append(f"{origin} has no effect, as in etcd, because the member keeps its cluster ID")
         elif flag.treatment is not Treatment.TRANSLATED:
             options.notices.append(f"{origin} is ignored. {flag.note}")
         elif value and flag.scope not in scopes:

@@ -186,6 +186,23 @@ def test_bootstrap_flags_are_not_checked_once_data_exists(tmp_path, stale_flags)
     assert config_of(f"{MEMBER_A} {stale_flags}").raft_address == "127.0.0.1:1"
 
 
+def test_token_notice_mentions_random_id_only_for_new_member(tmp_path):
+    assert "random ID" in translate("--initial-cluster-token t")[1]
+    plant_etcd_data(tmp_path / "default.etcd")
+    assert translate("--initial-cluster-token t")[1].endswith("because the member keeps its cluster ID")
+
+
+def test_peer_cert_auth_notice_states_whether_peers_are_checked(pki):
+    https = MEMBER_A.replace("http:", "https:")
+    files = f"--peer-cert-file {pki}/node.pem --peer-key-file {pki}/node-key.pem --peer-trusted-ca-file {pki}/ca.pem"
+    for flag in ("--peer-client-cert-auth", "--peer-client-cert-auth=false"):
+        log = translate(f"{https} {files} {flag}")[1]
+        assert log == "peer certificates are always required, with or without --peer-client-cert-auth"
+    assert "prove no identity" in translate(f"{https} --peer-auto-tls --peer-client-cert-auth")[1]
+    log = translate(f"{MEMBER_A} {files} --peer-client-cert-auth")[1]
+    assert "--peer-client-cert-auth is ignored, because no peer URL uses TLS" in log
+
+
 def test_wildcard_listener_advertises_the_default_interface(tmp_path, monkeypatch):
     monkeypatch.setattr(topology, "ROUTE_TABLE", tmp_path / "route")
     command_line = "--name a --listen-peer-urls http://0.0.0.0:7"

@@ -46,6 +46,8 @@ from danube_raft.wire.entry import (
 POLL_INTERVAL_MS = 100
 EXIT_DELAY_MAX_MS = 15_000
 """How long a node that has given up waits for the others to learn why."""
+LOST_MEMBER_ADVICE_DELAY_MS = 60_000
+"""Hosts usually start one after another, so a shorter wait does not suggest that a member is lost."""
 GUIDE = "docs/guides/etcd-data.md"
 _RESTART_ETCD = (
     "start etcd on all members, wait until `etcdctl endpoint status --cluster` shows the same index for all, and stop "
@@ -100,6 +102,7 @@ class ConversionBootstrap(Bootstrap):
         self._source_id = 0
         """The node whose plan this node accepts, because it has converted a complete database; 0 if there is none."""
         self._exit_at = 0
+        self._member_wait_started_at = 0
         self._abandon_plan()
 
     def close(self) -> None:
@@ -308,18 +311,27 @@ class ConversionBootstrap(Bootstrap):
         if not missing_members:
             return ""
         names = ", ".join(f"{member.name or 'a member'} at {member_address(member)}" for member in missing_members)
-        return (
-            f"waiting for all members of etcd before converting its data; missing: {names}. If a member is gone "
-            "permanently, stop the nodes, start etcd on the other members, and run "
-            f"`etcdctl member remove {missing_members[0].member_id:x}` (see {GUIDE})"
+        return self._describe_member_wait(
+            f"waiting for all members of etcd before converting its data; missing: {names}",
+            "If a member is gone permanently, stop the nodes, start etcd on the other members, and run "
+            f"`etcdctl member remove {missing_members[0].member_id:x}`",
+            now,
         )
 
-    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:  # noqa: ARG002
+    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:
         address = next(member.raft_addr for member in self._members if member.node_id == founding_record.initialiser)
-        return (
-            f"waiting for {address} to start the cluster with the converted data. If that member or its data is gone "
-            f"permanently, return the other members to etcd (see {GUIDE})"
+        return self._describe_member_wait(
+            f"waiting for {address} to start the cluster with the converted data",
+            "If that member or its data is gone permanently, return the other members to etcd",
+            now,
         )
+
+    def _describe_member_wait(self, reason: str, advice: str, now: int) -> str:
+        """Append the advice for a lost member once the reason has not changed for a long time."""
+        reason_with_advice = f"{reason}. {advice} (see {GUIDE})"
+        if self.wait_reason not in (reason, reason_with_advice):
+            self._member_wait_started_at = now
+        return reason_with_advice if now - self._member_wait_started_at >= LOST_MEMBER_ADVICE_DELAY_MS else reason
 
 
 def member_address(member: StoredMember) -> str:

@@ -8,6 +8,8 @@ import os
 import pytest
 from conversion_world import ConversionWorld
 
+from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS
+
 SEEDS = range(int(os.environ.get("CONVERSION_SEEDS", "24")))
 FAULT_COUNT = 30
 LIMIT_MS = 60_000
@@ -102,6 +104,19 @@ def test_member_is_released_when_source_returns_with_new_id(world):
     source.stop()
     assert world.run_etcd([source, other])
     converge(world)
+
+
+def test_advice_for_lost_member_appears_only_after_long_wait(world):
+    first, second, _ = world.hosts
+    first.start()
+    world.run_for(LOST_MEMBER_ADVICE_DELAY_MS - 1_000)
+    assert "missing: " in first.waiting
+    assert "member remove" not in first.waiting
+    world.run_for(2_000)
+    assert "member remove" in first.waiting
+    second.start()
+    assert world.run(lambda: second.address not in first.waiting, LIMIT_MS)
+    assert "member remove" not in first.waiting
 
 
 def test_lagging_member_is_not_the_source(world):
