@@ -15,7 +15,7 @@ from typing import Any
 from danube_raft.config import ENV_PREFIX, Config, load
 from danube_raft.config.values import expand_path, parse_setting
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.data_dir import DataDir
+from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
 
 from .flags import FLAGS, Scope, Treatment
@@ -64,9 +64,11 @@ def _is_overridden(config: Config, setting: str, value: Any) -> bool:
 
 def _is_new_member(path_text: str) -> bool:
     try:
-        data_dir = DataDir(expand_path(path_text))
+        data_dir = ConvertedDir(expand_path(path_text))
     except ValueError as error:
         raise ConfigInvalid(f"data_dir = {path_text!r}: {error}") from None
+    if data_dir.has_empty_member_dir():
+        return True
     return data_dir.etcd_member_dir() is None and (data_dir.is_new() or not data_dir.has_store())
 
 

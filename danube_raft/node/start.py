@@ -207,6 +207,7 @@ def _convert_etcd_data(
         context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
         data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
         try:
+            data_dir.remove_empty_member_dir()
             # Another process may have completed the conversion before this one had the lock.
             return not data_dir.needs_conversion() or convert_data_dir(config, data_dir, context)
         finally:

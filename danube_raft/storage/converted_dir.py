@@ -81,6 +81,21 @@ class ConvertedDir(DataDir):
         with self._convert_errors("open it"):
             return is_directory(self.path / MEMBER) or self._is_interrupted()
 
+    def has_empty_member_dir(self) -> bool:
+        """Whether `member` has no file, so that etcd would start as a new member, and there is no store. Needs no lock.
+
+        Provisioning tools create such a directory, and `rm -r member/*` leaves it.
+        """
+        return self.is_new() and _list_empty_tree(self.path / MEMBER) is not None
+
+    def remove_empty_member_dir(self) -> None:
+        """Remove `member` if `has_empty_member_dir`, because the fence needs its name. Never deletes a file."""
+        with self._convert_errors(f"remove the empty directory {MEMBER}"):
+            if self.is_new() and (directories := _list_empty_tree(self.path / MEMBER)):
+                for directory in directories:
+                    directory.rmdir()
+                sync_directory(self.path)
+
     def check_can_serve(self) -> None:
         """Raise ConfigInvalid if a node that does not convert would serve outdated data or none. Needs no lock."""
         with self._convert_errors("open it"):
@@ -204,6 +219,22 @@ class ConvertedDir(DataDir):
             if file_type(path, follow_symlinks=False) == stat.S_IFDIR:
                 shutil.rmtree(path)
         sync_directory(self.path)
+
+
+def _list_empty_tree(path: Path) -> list[Path] | None:
+    """Return the directories of a tree, children first. None if it has a file or a link, or is unreadable."""
+    try:
+        if file_type(path, follow_symlinks=False) != stat.S_IFDIR:
+            return None
+        children = list(path.iterdir())
+    except OSError:
+        return None
+    directories = []
+    for child in children:
+        if (subtree := _list_empty_tree(child)) is None:
+            return None
+        directories += subtree
+    return [*directories, path]
 
 
 def _move_files(directory: Path, first_name: str = "") -> None:

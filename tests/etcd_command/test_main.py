@@ -99,3 +99,12 @@ def test_node_opens_two_ports_and_restart_changes_its_quota(tmp_path):
     messages = [json.loads(line)["message"] for line in (tmp_path / "a.log").read_text().splitlines()]
     assert sum(message.startswith("--snapshot-count is ignored") for message in messages) == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a.etcd", "a.log"]
+
+
+def test_node_starts_on_empty_member_dir_like_etcd(tmp_path):
+    client_port, peer_port = free_ports(2)
+    member = tmp_path / "default.etcd" / "member"
+    (member / "snap").mkdir(parents=True)
+    with running_node(tmp_path, *url_flags(client_port, peer_port)):
+        until(lambda: read_quota(client_port), "the node to serve", START_S)
+    assert member.is_file()

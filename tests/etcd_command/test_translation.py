@@ -68,6 +68,7 @@ def config_of_file(tmp_path, content):
 
 def plant_etcd_data(directory):
     (directory / "member" / "wal").mkdir(parents=True)
+    (directory / "member" / "wal" / "0.wal").touch()
 
 
 def test_table_names_only_existing_settings_and_true_limits():
@@ -184,6 +185,12 @@ def test_bootstrap_flags_are_not_checked_once_data_exists(tmp_path, stale_flags)
         translate(f"{MEMBER_A} {stale_flags}")
     plant_etcd_data(tmp_path / "a.etcd")
     assert config_of(f"{MEMBER_A} {stale_flags}").raft_address == "127.0.0.1:1"
+
+
+def test_bootstrap_flags_are_checked_if_member_dir_is_empty(tmp_path):
+    (tmp_path / "a.etcd" / "member" / "wal").mkdir(parents=True)
+    with pytest.raises(ConfigInvalid, match="cannot use discovery"):
+        translate(f"{MEMBER_A} --discovery-srv x.invalid")
 
 
 def test_token_notice_mentions_random_id_only_for_new_member(tmp_path):

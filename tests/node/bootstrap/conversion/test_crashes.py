@@ -238,3 +238,24 @@ def test_second_process_does_not_repeat_finished_conversion(node, monkeypatch):
     monkeypatch.setattr(ConvertedDir, "acquire_for_conversion", acquire_after_other_process)
     assert node.convert(SOURCE)
     assert node.read_served_data() == b"written to the node"
+
+
+@pytest.mark.parametrize("member", [{}, {"snap": {}, "wal": {}}])
+def test_member_dir_without_files_is_removed(node, member):
+    node.load({"member": member})
+    assert node.convert(SOURCE)
+    assert [path.name for path in node.path.iterdir()] == ["lock"]
+
+
+@pytest.mark.parametrize("content", ["file", "link", "store"])
+def test_member_dir_stays_if_data_may_exist(tmp_path, content):
+    (tmp_path / "member" / "snap").mkdir(parents=True)
+    if content == "link":
+        (tmp_path / "volume").mkdir()
+        (tmp_path / "member" / "wal").symlink_to(tmp_path / "volume")
+    else:
+        (tmp_path / ("member/snap/db" if content == "file" else "identity.json")).touch()
+    data_dir = ConvertedDir(tmp_path)
+    assert not data_dir.has_empty_member_dir()
+    data_dir.remove_empty_member_dir()
+    assert (tmp_path / "member" / "snap").is_dir()
