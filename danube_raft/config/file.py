@@ -4,7 +4,7 @@ YAML would read an unquoted `0150` as octal, `10:00` as 600, `no` as false and `
 every such scalar as text, and `values.py` converts it to the type of its setting.
 
 Setting names may contain uppercase letters and hyphens. A file that specifies a setting twice is rejected, because the
-intended value is ambiguous.
+intended value is ambiguous. A syntax error never quotes the file, because the line may contain a password.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ _SYNTAX_ERROR_CAUSES = (
         "has a value that starts with a YAML special character: put the value in quotes",
     ),
     (re.compile(r":\s+\S+:\s"), "contains a second colon: write addresses as host:port, without a space"),
+    (re.compile(r"^\s*[\w-]+ *(=|:\S)"), "needs a colon and a space between the name and the value"),
 )
+_QUOTED_TEXT_PATTERN = re.compile(r""" (?!'\W'|['"]<[a-z ]+>['"])['"].*""")
+"""The end of a parser message from its first quotation that is neither punctuation nor the name of a token."""
 
 
 class FileSettings(NamedTuple):
@@ -101,13 +104,15 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
             return None
         inspect_root(text, root_node)
         return loader.construct_document(root_node)
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
+    except (yaml.YAMLError, ValueError, KeyError, RecursionError) as error:
         error_mark = getattr(error, "problem_mark", None)
         if not isinstance(error, yaml.composer.ComposerError):
             # The start of the unterminated construct.
             error_mark = getattr(error, "context_mark", None) or error_mark
         problem = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
-        cause = _explain_syntax_error(text, problem, error_mark and error_mark.line + 1)
+        if isinstance(error, ValueError | KeyError):
+            problem = "a value does not match its tag or has an invalid escape sequence"
+        cause = _explain_syntax_error(text, _QUOTED_TEXT_PATTERN.sub("", problem), error_mark and error_mark.line + 1)
         raise ConfigInvalid(f"configuration file {file} is not valid YAML: {cause}") from None
 
 
@@ -146,5 +151,5 @@ def _explain_syntax_error(text: str, problem: str, line_number: int | None) -> s
         return problem
     line = lines[min(line_number, len(lines)) - 1]
     return f"line {line_number} " + next(
-        (cause for pattern, cause in _SYNTAX_ERROR_CAUSES if pattern.search(line)), f"({line.strip()}): {problem}"
+        (cause for pattern, cause in _SYNTAX_ERROR_CAUSES if pattern.search(line)), f"cannot be parsed: {problem}"
     )

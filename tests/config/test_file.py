@@ -133,9 +133,9 @@ def test_explicit_setting_overrides_yaml_merge_key(tmp_path):
         ("seed_nodes:\n\t- a:1\n", "line 2 contains a tab"),
         ("log_level:\u00a0debug\nlog_format: text\n", "line 1 contains a non-breaking space"),
         ("log_format: text\nlog_level:\u00a0debug\n", "line 2 contains a non-breaking space"),
-        ("log_format: text\nlog_level:debug\n", "line 2 (log_level:debug)"),
-        ("log_format: text\nlog_level=debug\n", "line 2 (log_level=debug)"),
-        ("log_level=debug\nlog_format: text\n", "line 1 (log_level=debug)"),
+        ("log_format: text\nlog_level:debug\n", "line 2 needs a colon and a space"),
+        ("log_format: text\nlog_level=debug\n", "line 2 needs a colon and a space"),
+        ("log_level=debug\nlog_format: text\n", "line 1 needs a colon and a space"),
         (
             "raft_listen: *:7650\n",
             "line 1 has a value that starts with a YAML special character: put the value in quotes",

@@ -350,3 +350,22 @@ def test_security_sections_of_config_file_reach_the_settings(tmp_path, pki):
 def test_bad_config_file_error_names_the_cause(tmp_path, content, message):
     with pytest.raises(ConfigInvalid, match=message):
         config_of_file(tmp_path, content)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("discovery-password:hunter2", "line 2 needs a colon and a space"),
+        ("discovery-password hunter2", "line 2 cannot be parsed: could not find expected ':'"),
+        ("discovery-password: 'hunter2", "line 2 cannot be parsed: found unexpected end of stream"),
+        ("discovery-password: *hunter2", "line 2 has a value that starts with a YAML special character"),
+        ("cors:\n- *hunter2", "line 3 cannot be parsed: found undefined alias"),
+        ("cors:\n- !hunter2", "line 3 cannot be parsed: could not determine a constructor"),
+        ("discovery-password: !!int hunter2", "does not match its tag"),
+        ("discovery-password: !!bool hunter2", "does not match its tag"),
+    ],
+)
+def test_yaml_error_does_not_quote_the_file(tmp_path, line, cause):
+    with pytest.raises(ConfigInvalid, match=cause) as raised:
+        config_of_file(tmp_path, f"name: a\n{line}\ndata-dir: d\n")
+    assert "hunter2" not in raised.value.message
