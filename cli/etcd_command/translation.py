@@ -13,7 +13,9 @@ from contextlib import suppress
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
-from danube_raft.config.values import expand_path, parse_setting
+from danube_raft.config.file import FileSettings, read_config_file
+from danube_raft.config.sources import parse_path
+from danube_raft.config.values import parse_setting
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
@@ -43,10 +45,12 @@ _LOG_LEVELS = {"": "info", "debug": "debug", "info": "info", "warn": "warning"}
 def build_config(options: EtcdOptions) -> Config:
     """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal."""
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
-    settings = translate(options, _is_new_member(os.environ.get(f"{ENV_PREFIX}DATA_DIR", data_dir)))
-    settings["data_dir"] = data_dir
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
-    config = load(own_file, base_values=settings)
+    file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
+    effective_data_dir = os.environ.get(f"{ENV_PREFIX}DATA_DIR", file_settings.values.get("data_dir", data_dir))
+    settings = translate(options, _is_new_member(effective_data_dir))
+    settings["data_dir"] = data_dir
+    config = load(own_file, base_values=settings, file_settings=file_settings)
     for name in options.values:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
@@ -62,11 +66,11 @@ def _is_overridden(config: Config, setting: str, value: Any) -> bool:
     return bool(getattr(config, setting) != value)
 
 
-def _is_new_member(path_text: str) -> bool:
+def _is_new_member(raw_data_dir: Any) -> bool:
     try:
-        data_dir = ConvertedDir(expand_path(path_text))
+        data_dir = ConvertedDir(parse_setting("data_dir", "str", raw_data_dir))
     except ValueError as error:
-        raise ConfigInvalid(f"data_dir = {path_text!r}: {error}") from None
+        raise ConfigInvalid(f"data_dir = {raw_data_dir!r}: {error}") from None
     if data_dir.has_empty_member_dir():
         return True
     return data_dir.etcd_member_dir() is None and (data_dir.is_new() or not data_dir.has_store())

@@ -24,15 +24,18 @@ def load(
     flags: Mapping[str, Any] | None = None,
     defaults: Mapping[str, Any] | None = None,
     base_values: Mapping[str, Any] | None = None,
+    file_settings: FileSettings | None = None,
 ) -> Config:
     """Load and validate the settings from all sources.
 
     A flag whose value is None is treated as unset. `defaults` override the declared defaults. `base_values` are
-    checked like flags, but every other source overrides them. Raises ConfigInvalid with one line that names the
-    setting, its value and the allowed values.
+    checked like flags, but every other source overrides them. A caller that has already read `file` passes
+    `file_settings`, because a pipe can be read only once. Raises ConfigInvalid with one line that names the setting,
+    its value and the allowed values.
     """
     path = None if file is None else parse_path("configuration file", file)
-    file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
+    if file_settings is None:
+        file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
     raw_values = {**(base_values or {}), **file_settings.values}
     source_by_setting = {
         name: f"line {line_number} of {path}" for name, line_number in file_settings.line_numbers.items()

@@ -193,6 +193,29 @@ def test_bootstrap_flags_are_checked_if_member_dir_is_empty(tmp_path):
         translate(f"{MEMBER_A} --discovery-srv x.invalid")
 
 
+def test_new_member_check_uses_data_dir_of_own_file(tmp_path, monkeypatch):
+    plant_etcd_data(tmp_path / "old")
+    monkeypatch.setenv("DANUBE_RAFT_CONFIG", "own.yaml")
+    (tmp_path / "own.yaml").write_text("data_dir: old\n")
+    assert config_of(f"{MEMBER_A} --initial-cluster junk --data-dir new").data_dir == "old"
+    (tmp_path / "own.yaml").write_text("data_dir: new\n")
+    with pytest.raises(ConfigInvalid, match="not NAME=URL"):
+        translate(f"{MEMBER_A} --initial-cluster junk --data-dir old")
+    for value in ("", "[a]"):
+        (tmp_path / "own.yaml").write_text(f"data_dir: {value}\n")
+        with pytest.raises(ConfigInvalid, match="data_dir"):
+            translate()
+
+
+def test_own_file_may_be_a_pipe(monkeypatch):
+    read_end, write_end = os.pipe()
+    os.write(write_end, b"data_dir: piped\n")
+    os.close(write_end)
+    with os.fdopen(read_end):
+        monkeypatch.setenv("DANUBE_RAFT_CONFIG", f"/dev/fd/{read_end}")
+        assert config_of().data_dir == "piped"
+
+
 def test_token_notice_mentions_random_id_only_for_new_member(tmp_path):
     assert "random ID" in translate("--initial-cluster-token t")[1]
     plant_etcd_data(tmp_path / "default.etcd")
