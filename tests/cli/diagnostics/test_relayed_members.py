@@ -4,8 +4,9 @@ import pytest
 
 from danube_raft_cli.diagnostics.availability import check_nodes, check_quorum
 from danube_raft_cli.diagnostics.finding import OK, PROBLEM, WARNING, Finding
-from danube_raft_cli.diagnostics.local_advice import adapt_advice
+from danube_raft_cli.diagnostics.local_advice import _ETCD_EQUIVALENTS, adapt_advice
 from danube_raft_cli.diagnostics.survey import CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
+from danube_raft_cli.etcd_command.flags import FLAGS
 
 
 def member(node_id, reachable, **fields):
@@ -53,3 +54,9 @@ def test_partitioned_node_does_not_report_its_peers_as_down():
 )
 def test_advice_names_the_data_directory_and_etcd_flags(advice, adapted_advice):
     assert adapt_advice(Finding(WARNING, "text", advice), "/my data").advice == adapted_advice
+
+
+def test_flags_in_advice_determine_their_settings():
+    flag_by_setting = {setting: text[2:] for setting, text in _ETCD_EQUIVALENTS.items() if text.startswith("--")}
+    assert flag_by_setting
+    assert [FLAGS[name].setting for name in flag_by_setting.values()] == list(flag_by_setting)
