@@ -145,10 +145,10 @@ _TRANSLATED_FLAGS = (
     _translated("corrupt-check-time", DURATION, "digest_ms", "Digests also run without this flag.", "0"),
     _translated("auth-token", TEXT, "etcd_token_ttl_ms",
         "With `jwt`, tokens expire after its option `ttl`, or 5 minutes. The nodes sign tokens with their own secrets "
-        "instead of `priv-key`, and accept no token of another issuer. With `simple`, tokens expire only if "
-        "`--auth-token-ttl` is specified.", "simple"),
+        "instead of `priv-key`, and accept no token of another issuer. `simple` also sets `etcd_token_renewal`.",
+        "simple"),
     _translated("auth-token-ttl", UINT, "etcd_token_ttl_ms",
-        "In seconds from the login, whereas etcd counts from the last use of the token.", "0"),
+        "In seconds from the last use of a simple token. As in etcd, 0 means the default.", "300"),
     _copied("cert-file", PATH, "etcd_cert_file", Scope.CLIENT_TLS),
     _copied("key-file", PATH, "etcd_key_file", Scope.CLIENT_TLS),
     _copied("trusted-ca-file", PATH, "etcd_client_ca_file", Scope.CLIENT_TLS,

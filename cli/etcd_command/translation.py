@@ -34,6 +34,7 @@ FIXED_SETTINGS = {
 """What makes a node behave like etcd whatever the flags: two ports, etcd's access rules and etcd's data directory."""
 MAX_ELECTION_TIMEOUT_MS = 50_000
 DEFAULT_JWT_TTL = "5m"
+DEFAULT_SIMPLE_TOKEN_TTL_S = 300
 _DURATION_RANGES_MS = {
     "watch-progress-notify-interval": (100, 1 << 40),
     "warning-unary-request-duration": (1, 3_600_000),
@@ -91,6 +92,7 @@ def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
         **_translate_quota(options),
         **_translate_compaction(options),
         "etcd_token_ttl_ms": _token_ttl_ms(options),
+        "etcd_token_renewal": options["auth-token"].partition(",")[0] == "simple",
         "log_level": "debug" if options["debug"] else _LOG_LEVELS.get(options["log-level"], "error"),
         "log_format": "text" if options["log-format"] == "console" else "json",
     }
@@ -233,12 +235,12 @@ def _translate_compaction(options: EtcdOptions) -> dict[str, int]:
 
 
 def _token_ttl_ms(options: EtcdOptions) -> int:
-    """Return the lifetime of a token, or 0 for no limit. Raises ConfigInvalid."""
+    """Return the lifetime of a token. Raises ConfigInvalid."""
     token_type, *items = options["auth-token"].split(",")
     token_options = {name: value for name, _, value in (item.partition("=") for item in items)}
     origin = options.origin("auth-token")
     if token_type == "simple":  # noqa: S105 -- not a secret
-        return int(options["auth-token-ttl"]) * 1_000
+        return (int(options["auth-token-ttl"]) or DEFAULT_SIMPLE_TOKEN_TTL_S) * 1_000
     if token_type != "jwt":  # noqa: S105
         raise ConfigInvalid(f"{origin} must start with simple or jwt")
     if "priv-key" not in token_options:

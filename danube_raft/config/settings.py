@@ -225,6 +225,8 @@ class Config:
     etcd_token_ttl_ms: int = setting(ETCD, 0, low=0, high=1 << 40,
         doc="Time after a login at which its token expires, or 0 if tokens do not expire. Use the same value on all "
             "nodes, and only after all of them run a release that has this setting.")
+    etcd_token_renewal: bool = setting(ETCD, False,
+        doc="Count `etcd_token_ttl_ms` from the last use of a token on this node, as etcd does for simple tokens.")
     etcd_progress_ms: int = setting(ETCD, 600_000, low=10,
         doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
             "`--watch-progress-notify-interval`.")

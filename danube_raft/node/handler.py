@@ -98,6 +98,10 @@ SUPERUSER = b"*"
 _CALLER_SEPARATOR = b"\0for "
 
 
+NEW_WATCH, RESUMED_WATCH = b"n", b"r"
+"""Values of `Credentials.watch_kind`."""
+
+
 class Credentials(NamedTuple):
     """The credentials presented by a client of the etcd port. `kv_server/access.py` maps them to a user."""
 
@@ -107,17 +111,21 @@ class Credentials(NamedTuple):
     """Contains no space."""
     name: bytes = b""
     """The common name in the client's verified certificate."""
+    watch_kind: bytes = b""
+    """Set in all requests of a watch, which outlives its token. Only the start of a `NEW_WATCH` uses the token."""
 
     def pack(self) -> bytes:
         """Encode the credentials as the `user` argument of `pack_caller`."""
         assert b" " not in self.token, "the rest of the token would be parsed as a verified name"
-        return b"%d %b %b" % self
+        return b"%d%b %b %b" % (self.has_open_access, self.watch_kind, self.token, self.name)
 
     @classmethod
     def unpack(cls, packed: bytes) -> Credentials:
         """Decode the result of `pack`. Any other bytes yield no credentials."""
-        has_open_access, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
-        return cls(has_open_access == b"1", token, name)
+        flags, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
+        if flags[1:] not in (b"", NEW_WATCH, RESUMED_WATCH):
+            flags = b""
+        return cls(flags[:1] == b"1", token, name, flags[1:])
 
 
 def pack_caller(user: bytes, host: bytes = b"") -> bytes:

@@ -10,6 +10,7 @@ import pytest
 from danube_raft.config import MIB, Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.grpc.limits import MAX_CONCURRENT_CALLS
+from danube_raft.node.start import _log_open_ports
 from danube_raft_cli.etcd_command import topology
 from danube_raft_cli.etcd_command.flags import FLAGS, MAX_CONCURRENT_STREAMS, Treatment
 from danube_raft_cli.etcd_command.main import read_options
@@ -84,6 +85,24 @@ def test_copied_flags_have_the_defaults_of_their_settings():
         assert str(getattr(config, flag.setting)).lower() == flag.default.lower().strip("*"), flag.name
 
 
+@pytest.mark.parametrize(
+    ("url", "flags", "has_warning"),
+    [
+        ("http://0.0.0.0:1", "", True),
+        ("http://127.0.0.1:1,http://0.0.0.0:2", "", True),
+        ("http://0.0.0.0:1", "--peer-auto-tls", True),
+        ("http://127.0.0.1:1", "", False),
+        ("https://0.0.0.0:1", "--peer-auto-tls", False),
+    ],
+)
+def test_only_reachable_plaintext_peer_port_logs_a_warning(caplog, url, flags, has_warning):
+    advertised_url = url.partition(":")[0] + "://127.0.0.1:1"
+    flags += f" --name a --listen-peer-urls {url} --initial-advertise-peer-urls {advertised_url}"
+    _log_open_ports(config_of(flags))
+    levels = [record.levelname for record in caplog.records if "neither encryption nor" in record.message]
+    assert levels == ["WARNING"] * has_warning
+
+
 def test_no_flags_give_the_defaults_of_etcd_and_two_ports():
     config, log = translate()
     assert (config.member_name, config.data_dir, config.seed_nodes, log) == ("default", "default.etcd", (), "")
@@ -110,8 +129,10 @@ def test_no_flags_give_the_defaults_of_etcd_and_two_ports():
         ("--heartbeat-interval 10000 --election-timeout 50000", {"election_max_ms": 100_000}),
         ("--experimental-watch-progress-notify-interval=5s", {"etcd_progress_ms": 5_000}),
         ("--auth-token jwt,priv-key=/k,sign-method=RS256,ttl=10m", {"etcd_token_ttl_ms": 600_000}),
-        ("--auth-token jwt,priv-key=/k", {"etcd_token_ttl_ms": 300_000}),
-        ("--auth-token-ttl 7", {"etcd_token_ttl_ms": 7_000}),
+        ("--auth-token jwt,priv-key=/k", {"etcd_token_ttl_ms": 300_000, "etcd_token_renewal": False}),
+        ("", {"etcd_token_ttl_ms": 300_000, "etcd_token_renewal": True}),
+        ("--auth-token-ttl 0", {"etcd_token_ttl_ms": 300_000}),
+        ("--auth-token-ttl 7", {"etcd_token_ttl_ms": 7_000, "etcd_token_renewal": True}),
         ("--log-level warn --log-format console", {"log_level": "warning", "log_format": "text"}),
         ("--listen-peer-urls http://localhost:0", {"raft_listen": "localhost:0", "raft_advertise": "localhost:2380"}),
         (

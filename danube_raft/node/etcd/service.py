@@ -29,7 +29,7 @@ from danube_raft.node.etcd.records import (
     server_error,
     translate_error,
 )
-from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
+from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
@@ -96,6 +96,13 @@ class Client(NamedTuple):
     """Returns why this client may use neither passwords nor tokens; None if it may."""
     is_token_ignored: bool = False
     """Whether `password_error` is the reason why the client has no credentials."""
+
+    def user_for_watch(self, is_resumed: bool) -> bytes:
+        """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
+        if not self.credentials.token:
+            return self.user
+        credentials = self.credentials._replace(watch_kind=RESUMED_WATCH if is_resumed else NEW_WATCH)
+        return pack_caller(credentials.pack(), self.host.encode())
 
     def translate_error(self, reply: WireReply) -> EtcdError:
         """The error for this client when the node has rejected its request."""

@@ -28,13 +28,14 @@ from danube_raft.kv.lease_access import LEASE_KEY_PERMISSION_LEVEL, LeaseAccess
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.users import (
     INVALID_TOKEN,
+    LOGIN_CREDENTIAL_PREFIX,
     NO_CREDENTIALS,
     User,
     UserCredential,
     key_of_user,
     unauthenticated_details,
 )
-from danube_raft.node.handler import SUPERUSER, Credentials, Envelope, unpack_caller
+from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
@@ -87,7 +88,10 @@ class Access(Service):
         self._unlogged_denial_count = 0
         """Number of further rejections, which are only counted."""
         self._log_rate_limiter = LogRateLimiter(log, "denied access for %d more requests")
-        self.tokens = Tokens(replica.identity.cluster_id, keys, replica.config.etcd_token_ttl_ms)
+        config = replica.config
+        self.tokens = Tokens(
+            replica.identity.cluster_id, keys, config.etcd_token_ttl_ms, renews_on_use=config.etcd_token_renewal
+        )
         replica.authorize = self.check
 
     # ---------------------------------------------------------------- authentication
@@ -103,16 +107,23 @@ class Access(Service):
             return key
         if packed_caller == SUPERUSER:
             return next(iter(self._admin_keys), key)
-        allows_anonymous, token, certificate_name = Credentials.unpack(packed_caller)
+        allows_anonymous, token, certificate_name, watch_kind = Credentials.unpack(packed_caller)
         users = self._replica.machine.users
         is_auth_enabled = users.accounts.is_enabled
         if allows_anonymous and not is_auth_enabled:
             return ANONYMOUS
         if token and (is_auth_enabled or not certificate_name):
-            return self.tokens.verify(token, users)
+            return self.tokens.verify_ignoring_expiry(token, users) if watch_kind else self.tokens.verify(token, users)
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
+
+    def check_token_of_new_watch(self, request: ClientRequest) -> None:
+        """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""
+        if request.key.startswith(LOGIN_CREDENTIAL_PREFIX):
+            credentials = Credentials.unpack(unpack_caller(request.envelope)[0])
+            if credentials.watch_kind == NEW_WATCH:
+                self.authenticate(self.tokens.verify(credentials.token, self._replica.machine.users))
 
     def display_name(self, key: str) -> str:
         """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""

@@ -130,8 +130,8 @@ class KvServer(Handler):
         replica = self.replica
         read_queue = self._read_queue = ReadQueue(replica)
         self.snapshots = SnapshotService(replica, read_queue, files, start_job, self._replace_state)
-        self.watches = WatchService(replica, read_queue)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
+        self.watches = WatchService(replica, read_queue, self.access)
         self.writes = WriteService(replica, self.access, read_queue)
         self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up)
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)

@@ -32,6 +32,7 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Tim
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, unpack_caller
+from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -100,7 +101,7 @@ class _OpenWatch:
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(self, replica: Replica, read_queue: ReadQueue) -> None:
+    def __init__(self, replica: Replica, read_queue: ReadQueue, access: Access) -> None:
         self.operations = {
             **route(WatchOp, self._open_watch),
             **route(WatchKeyOp, self._open_watch),
@@ -113,6 +114,7 @@ class WatchService(Service):
         }
         self._replica = replica
         self._read_queue = read_queue
+        self._access = access
         self._config = replica.config
         self._replies = replica.replies
         self._watches = Watches(replica.machine.history)
@@ -172,6 +174,7 @@ class WatchService(Service):
     # ---------------------------------------------------------------- requests
 
     def _open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
+        self._access.check_token_of_new_watch(request)
         prefixes, event_options = _select_events(op)
         from_revision = op.from_revision
         connection = request.envelope[0]

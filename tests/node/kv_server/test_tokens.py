@@ -4,10 +4,10 @@ import pytest
 from authenticated_kv import ADMIN, KEYS, AuthenticatedKv
 from stepped_kv import ENVELOPE
 
-from danube_raft.errors import PermissionDenied
+from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
-from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
+from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.access import NO_CREDENTIALS_PLACEHOLDER_KEY
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
@@ -81,6 +81,47 @@ def test_token_expires_on_every_node_even_if_cached(node):
     for elapsed_ns, expected in ((0, login), (999_999_999, login), (1_000_000_000, LOGIN_CREDENTIAL_PREFIX)):
         now_ns[0] = 7 + elapsed_ns
         assert issuer.verify(token, users) == node_without_ttl.verify(token, users) == expected
+
+
+def test_use_renews_a_token_only_on_that_node(node):
+    now_ns, users, login = [0], node.machine.users, password_credential_id("root", root_account(node))
+    used_node, other_node = (Tokens(1, KEYS, 1, lambda: now_ns[0], renews_on_use=True) for _ in range(2))
+    token = other_node.issue("root", root_account(node))
+    for _ in range(5):
+        now_ns[0] += 999_999
+        assert used_node.verify(token, users) == login
+    assert other_node.verify(token, users) == LOGIN_CREDENTIAL_PREFIX
+    now_ns[0] += 1_000_000
+    assert used_node.verify_ignoring_expiry(token, users) == login
+    assert used_node.verify(token, users) == used_node.verify(token, users) == LOGIN_CREDENTIAL_PREFIX
+
+
+def test_least_recently_used_token_loses_its_renewal(node, monkeypatch):
+    monkeypatch.setattr("danube_raft.node.kv_server.tokens.MAX_RENEWED_TOKENS", 2)
+    now_ns, users, issued = [0], node.machine.users, []
+    tokens = Tokens(1, KEYS, 1, lambda: now_ns[0], renews_on_use=True)
+    for _ in range(3):
+        now_ns[0] += 1
+        issued.append(tokens.issue("root", root_account(node)))
+    now_ns[0] = 900_000
+    for index in (0, 1, 0, 2):
+        tokens.verify(issued[index], users)
+    now_ns[0] = 1_500_000
+    assert [tokens.verify(token, users) != LOGIN_CREDENTIAL_PREFIX for token in issued] == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("watch_kind", "is_expired", "status"),
+    [(NEW_WATCH, False, 0), (NEW_WATCH, True, Unauthenticated.code), (RESUMED_WATCH, True, 0)],
+)
+def test_expired_token_resumes_a_watch_but_creates_none(node, watch_kind, is_expired, status):
+    node.write("auth_enable")
+    token = Tokens(node.kv.replica.identity.cluster_id, KEYS, 1, lambda: 0 if is_expired else 1 << 62).issue(
+        "root", root_account(node)
+    )
+    envelope = ENVELOPE[0], pack_caller(Credentials(False, token, watch_kind=watch_kind).pack()), b""
+    node.send_and_run("watch", 1, "/", key=node.kv.replica.identity.key, envelope=envelope)
+    assert node.replies(1)[0][0] == status
 
 
 def test_expiry_of_token_cannot_be_changed_or_omitted(node):

@@ -21,7 +21,14 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv import accounts
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.auth.logins import Logins
-from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, plaintext_credentials_error, server_error, with_header
+from danube_raft.node.etcd.records import (
+    AUTH_ERRORS,
+    EtcdError,
+    gateway_certificate_error,
+    plaintext_credentials_error,
+    server_error,
+    with_header,
+)
 from danube_raft.node.etcd.service import (
     INTERNAL_SUPERUSER,
     READ_BARRIER,
@@ -55,6 +62,7 @@ from danube_raft.wire.user_operations import (
     UserPasswordOp,
     UserRemoveOp,
     UserRevokeRoleOp,
+    WhoamiOp,
 )
 
 AuthHandler: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
@@ -209,9 +217,10 @@ async def _disable_auth(_: Any, client: Client) -> Any:
 
 
 async def _auth_status(_: Any, client: Client) -> Any:
-    """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
+    """As in etcd, AuthStatus needs no credentials, but rejects an invalid token or gateway certificate."""
     await client.request(READ_BARRIER)
-    reply = await client.request(NodeRequest(StatusOp(), user=None if client.credentials.token else INTERNAL_SUPERUSER))
+    has_credentials = client.credentials.token or client.password_error is gateway_certificate_error
+    reply = await client.request(NodeRequest(StatusOp(), user=None if has_credentials else INTERNAL_SUPERUSER))
     node_status = parse_status(reply)
     response = messages.AuthStatusResponse(
         enabled=node_status["auth_enabled"], authRevision=node_status["auth_revision"]
@@ -223,6 +232,21 @@ def _require_passwords_allowed(client: Client) -> None:
     """Raise EtcdError if passwords of this client would cross the network in plaintext without permission."""
     if client.password_error is plaintext_credentials_error:
         raise plaintext_credentials_error()
+
+
+async def _has_token_of_same_login(client: Client, new_token: bytes) -> bool:
+    """Whether the client has presented a valid token of the login to which `new_token` belongs."""
+    token = client.credentials.token
+    if hmac.compare_digest(token, new_token):
+        return True
+    if token.partition(b".")[0] != new_token.partition(b".")[0]:
+        return False
+    # Tokens with an expiry differ from each other, so only the node can verify them.
+    try:
+        await client.request(NodeRequest(WhoamiOp(), retries_denial=False))
+    except EtcdError:
+        return False
+    return True
 
 
 class AuthService:
@@ -270,7 +294,7 @@ class AuthService:
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
         if client.password_error is not None:
             raise client.password_error()
-        has_token = login.token is not None and hmac.compare_digest(login.token, credentials.token)
+        has_token = login.token is not None and await _has_token_of_same_login(client, login.token)
         if not await self._password_verifier.verify(
             client.host, name, request.password.encode(), login.password_hash, has_token
         ):

@@ -47,13 +47,13 @@ class _WatchProgressQuery:
         """Whether a response is outstanding."""
         return self._in_flight_count > 0
 
-    def start(self, user: bytes, watches: Iterable[RangeWatch]) -> None:
+    def start(self, watches: Iterable[RangeWatch]) -> None:
         """Query the node. If it has none of the watches, nothing is called."""
-        watches_by_link: defaultdict[NodeLink, list[RangeWatch]] = defaultdict(list)
+        watches_by_link: defaultdict[tuple[NodeLink, bytes], list[RangeWatch]] = defaultdict(list)
         for watch in watches:
             if watch.node_watch_id:
-                watches_by_link[watch.link].append(watch)
-        for link, link_watches in watches_by_link.items():
+                watches_by_link[watch.link, watch.user].append(watch)
+        for (link, user), link_watches in watches_by_link.items():
             for start_index in range(0, len(link_watches), MAX_WATCH_POSITIONS):
                 batch = link_watches[start_index : start_index + MAX_WATCH_POSITIONS]
                 query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
@@ -123,7 +123,7 @@ class ProgressNotifier:
             for watch in self._stream.watches_by_id.values()
             if watch.node_watch_id or watch.was_create_response_sent
         ]
-        self._on_demand_query.start(self._stream.client.user, self._queried_watches)
+        self._on_demand_query.start(self._queried_watches)
 
     def _record_synced_watches(self, watches: list[RangeWatch], revision: int) -> None:
         self._synced_revisions.update(dict.fromkeys(watches, revision))
@@ -187,9 +187,7 @@ class ProgressNotifier:
         if not self._is_notification_due or self._stream.has_unread_responses or self._periodic_query.is_running:
             return
         self._is_notification_due = False
-        self._periodic_query.start(
-            self._stream.client.user, [watch for watch in self._subscribed_watches if watch.is_idle]
-        )
+        self._periodic_query.start([watch for watch in self._subscribed_watches if watch.is_idle])
         for watch in self._subscribed_watches:
             watch.is_idle = True
 

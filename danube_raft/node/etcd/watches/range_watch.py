@@ -100,6 +100,8 @@ class RangeWatch:
         self.encoded_id = encoding.encode_watch_id(watch_id)
         self.link = stream.client.link
         """The connection that carries its frames."""
+        self.user = stream.client.user
+        """The user for which it was last started. The node identifies a watch by its user and its id."""
         self.node_watch_id = 0
         """Its id at the node; 0: the node has no such watch now."""
         self.is_starting = False
@@ -152,7 +154,8 @@ class RangeWatch:
         operation = self._operation._replace(from_revision=self._next_revision or None)
         self._pending_window_update_bytes = self._store_revision_at_open = 0
         self.link = client.link.link_for_watch()
-        self.node_watch_id = self.link.watch(client.user, operation.declaration.name, operation, self._receive)
+        self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
+        self.node_watch_id = self.link.watch(self.user, operation.declaration.name, operation, self._receive)
 
     def _restart_after_read_barrier(self) -> None:
         """Restart once the node has caught up, because it may not have applied a new token or permission."""
@@ -195,7 +198,7 @@ class RangeWatch:
 
     def _send_one_way(self, operation: WatchCancelOp | WatchCreditOp) -> None:
         if self.node_watch_id:
-            self.link.send_one_way(self._stream.client.user, operation.declaration.name, *operation)
+            self.link.send_one_way(self.user, operation.declaration.name, *operation)
 
     # ---------------------------------------------------------------- the response to the create request
 
