@@ -308,8 +308,8 @@ def test_only_idle_tokens_expire_and_their_watches_continue(ca, tmp_path_factory
             return sum(int(send(server, "root", "KV/Range", key=b"app").get("count", 0)) for server in servers)
 
         until(lambda: count_keys() == 0, "the leases to expire", 30)
+        assert all("header" in send(server, "root", "KV/Range", key=b"app") for server in servers)
         for server, watch in watches.items():
-            assert "header" in send(server, "root", "KV/Range", key=b"app")
             assert "token" in send(server, "root", "Auth/Authenticate", name="root", password="root")
             deletion = watch.receive()
             assert deletion["events"][0]["type"] == "DELETE"
