@@ -98,7 +98,7 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     state.leader_id = 0
     state.votes = {}
     state.election_at = NEVER
-    state.verified_index = state.commit_index
+    state.forget_leader_log()
     state.set_hard_state(state.term + 1, state.node_id)
     state.vote_write_seq = state.writes.durability_barrier_seq
     request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)

@@ -13,7 +13,7 @@ Each role's behavior is in its own module. The node's state is in state.py.
 from __future__ import annotations
 
 from danube_raft.config import Config
-from danube_raft.raft import candidate, follower, leader, membership_change, transfer
+from danube_raft.raft import candidate, commit_offer, follower, leader, membership_change, transfer
 from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS, adopt_term, reject_stale_term
 from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
@@ -177,6 +177,8 @@ class Core:
         elif state.role == CANDIDATE:
             candidate.on_durable(state)
         else:
+            if state.offer_index > state.commit_index:
+                commit_offer.commit_offered_entries(state)
             candidate.campaign_if_sole_voter(state)
 
     @property

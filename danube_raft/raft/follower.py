@@ -9,8 +9,9 @@
 - An ack asserts that the entries are durable, so it is held until they are. A rejection asserts nothing about the disk
   and is sent immediately. Its `match_index` is the rejected index, which lets the leader detect a stale rejection, and
   its hint is the entry to probe next (see `Log.find_conflict_by_term`).
-- An empty AppendEntries that establishes no new match only carries the commit index. The follower does not reply to it,
-  which halves the number of messages per commit. If an ack is lost, the next heartbeat reply reports the same match.
+- An empty AppendEntries that establishes no new match only carries the commit index or a commit offer
+  (`commit_offer.py`). The follower does not reply to it, which halves the number of messages per commit. If an ack is
+  lost, the next heartbeat reply reports the same match.
 - A node votes for at most one candidate per term, whose log must be at least as up-to-date as its own, and holds the
   reply until the vote is durable. Its own membership is irrelevant: a learner that has not yet received its promotion
   must vote, because the candidate may need it for a majority.
@@ -25,6 +26,7 @@ from __future__ import annotations
 
 from danube_raft.config import NEVER
 from danube_raft.errors import HistoryConflict
+from danube_raft.raft import commit_offer
 from danube_raft.raft.state import ClusterMemory, RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
@@ -58,6 +60,9 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
     _append_entries(state, entries)
     state.verified_index = max(state.verified_index, last_index)
     state.commit_to(min(message.commit_index, state.verified_index))
+    if message.offer_index > state.offer_index:
+        state.offer_index = message.offer_index
+        commit_offer.commit_offered_entries(state)
     if should_ack:
         state.send_when_durable(header.sender, peer.AppendReply(True, last_index, 0, 0, True))
 
@@ -86,7 +91,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
 def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntries | peer.Heartbeat) -> None:
     """Follow a leader whose log is not compared with this log yet. Nothing is appended, committed or acknowledged."""
     state.become_follower(state.term, leader_id)
-    state.verified_index = state.commit_index
+    state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
         reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)

@@ -8,7 +8,7 @@ See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
   them (Figure 8 of the Raft paper).
 - It sends once per output, in `flush`, so proposals that arrive together share one message per peer. The commit index
   is piggybacked on them. Without new entries it is sent separately: immediately to peers whose clients or reads are
-  waiting for it, and a few ms later to the others.
+  waiting for it, and a few ms later to the others. A waiting peer also gets commit offers (`commit_offer.py`).
 - New entries are sent immediately to the most up-to-date quorum, and to peers whose clients are waiting for them. The
   other peers receive them a few ms later, batched with any newer entries. If a member of that quorum is slow, another
   peer overtakes it in that time and replaces it.
@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from danube_raft.config import NEVER
-from danube_raft.raft import membership_change, quorum, transfer
+from danube_raft.raft import commit_offer, membership_change, quorum, transfer
 from danube_raft.raft.output import ReadId, Rejection
 from danube_raft.raft.progress import PROBE, REPLICATE, SNAPSHOT, PeerProgress
 from danube_raft.raft.read_index import NOT_LEADER
@@ -91,7 +91,7 @@ def read_index(state: RaftState, read_id: ReadId, same_term_requester_id: int) -
         and state.commit_index >= leader_state.term_start_index
         and quorum.quorum_value(membership.voters, membership.outgoing, {state.node_id: 1, same_term_requester_id: 1})
     ):
-        _complete_read(state, leader_state, read_id, state.commit_index)
+        _complete_read(state, leader_state, read_id, commit_offer.min_read_index(state))
     elif not leader_state.reads.add(read_id):
         state.read_results.append((read_id, NOT_LEADER))
 
@@ -136,16 +136,18 @@ def _quorum_index(state: RaftState, local_index: int) -> int:
 def is_waiting_for_peers(state: RaftState) -> bool:
     """Whether the leader can make no progress until a peer replies, even if its own pending writes complete.
 
-    False while a log read is pending, because a peer may be waiting for those entries.
+    False while a log read is pending, because a peer may be waiting for those entries, and while a pending write would
+    allow a commit offer.
     """
-    writes = state.writes
-    return (
-        bool(writes.inflight)
-        and not writes.held_messages
-        and not state.log.inflight_reads
-        and writes.durable_index >= state.commit_index
-        and _quorum_index(state, state.log.last_index) <= state.commit_index
-    )
+    writes, last_index = state.writes, state.log.last_index
+    if not writes.inflight or writes.held_messages or state.log.inflight_reads:
+        return False
+    for peer_id, progress in state.as_leader.peers.items():
+        if progress.awaited_index > writes.durable_index and (
+            commit_offer.offerable_index(state, peer_id, progress.next_index - 1, last_index) > writes.durable_index
+        ):
+            return False
+    return writes.durable_index >= state.commit_index and _quorum_index(state, last_index) <= state.commit_index
 
 
 def report_unreachable(state: RaftState, peer_id: int) -> None:
@@ -275,26 +277,38 @@ def flush(state: RaftState) -> None:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
+        is_commit_awaited = progress.sent_commit_index < progress.awaited_index and (
+            progress.sent_commit_index < commit_index
+            or progress.sent_commit_index < _offer_index(state, peer_id, progress, progress.next_index - 1)
+        )
         if (
             progress.next_index <= last_index
-            and not is_deferred_send_due
+            and not (is_deferred_send_due or is_commit_awaited)
             and _can_defer_append(state, leader_state, peer_id, progress)
         ):
             leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
         elif progress.next_index <= last_index or progress.state == PROBE:
             _maybe_send_append(state, peer_id, progress)
-        if progress.state == SNAPSHOT:
-            leader_state.needs_snapshot = True
-        elif (
-            progress.sent_commit_index != commit_index
-            and progress.next_index > last_index
-            and progress.state == REPLICATE
-        ):
-            # The commit index did not travel with entries.
-            if progress.awaited_index > progress.sent_commit_index or is_deferred_send_due:
+        elif progress.state == REPLICATE and (is_commit_awaited or progress.sent_commit_index < commit_index):
+            # There are no entries with which the commit index or the offer could travel.
+            if is_commit_awaited or is_deferred_send_due:
                 _send_append(state, peer_id, progress, ())
             else:
                 leader_state.flush_deferred_at = min(deferred_send_deadline, state.now + MAX_SEND_DELAY_MS)
+        if progress.state == SNAPSHOT:
+            leader_state.needs_snapshot = True
+
+
+def _offer_index(state: RaftState, peer_id: int, progress: PeerProgress, sent_index: int) -> int:
+    """The commit offer for a peer that has been sent the log up to `sent_index`, or 0.
+
+    Only a waiting peer gets an offer, because reads must wait for every offered entry.
+    """
+    commit_index, durable_index = state.commit_index, state.writes.durable_index
+    if progress.awaited_index <= commit_index or progress.state != REPLICATE:
+        return 0
+    index = commit_offer.offerable_index(state, peer_id, sent_index, durable_index)
+    return index if index > commit_index else 0
 
 
 def _can_defer_append(state: RaftState, leader_state: LeaderState, peer_id: int, progress: PeerProgress) -> bool:
@@ -302,7 +316,6 @@ def _can_defer_append(state: RaftState, leader_state: LeaderState, peer_id: int,
     if (
         progress.state != REPLICATE
         or progress.awaited_index >= progress.next_index
-        or progress.sent_commit_index < min(progress.awaited_index, state.commit_index)
         or progress.next_index + MAX_DEFERRED_ENTRIES <= state.log.last_index
         or not _can_send(state, progress)
     ):
@@ -339,7 +352,7 @@ def _send_read_round(state: RaftState, leader_state: LeaderState, is_deferred_se
     previous_read_quorum = leader_state.read_quorum
     if is_deferred_send_due:
         leader_state.read_quorum = None
-    if leader_state.reads.start_round(state.commit_index):
+    if leader_state.reads.start_round(commit_offer.min_read_index(state)):
         _send_heartbeats(
             state, leader_state, leader_state.peers if leader_state.read_quorum is None else leader_state.read_quorum
         )
@@ -394,11 +407,15 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
         progress.become_snapshot()
         return
     prev_term = state.log.term(prev_index)
-    time_ms = state.clock.time_ms
+    commit_index, time_ms = state.commit_index, state.clock.time_ms
+    offer_index = _offer_index(state, peer_id, progress, prev_index + len(entries))
     state.send(
-        peer_id, peer.AppendEntries(prev_index, prev_term, state.commit_index, time_ms, entries, state.boot_nonce)
+        peer_id,
+        peer.AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, state.boot_nonce, offer_index),
     )
-    progress.sent_commit_index = state.commit_index
+    progress.sent_commit_index = offer_index or commit_index
+    if offer_index:
+        state.as_leader.highest_offer_index = max(state.as_leader.highest_offer_index, offer_index)
     if progress.state == PROBE:
         progress.probed_at = state.now
     if entries or progress.state == PROBE:
@@ -423,7 +440,7 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:
             state.send(peer_id, heartbeat)
-            if progress.match_index >= state.commit_index:
+            if progress.sent_commit_index < state.commit_index <= progress.match_index:
                 progress.sent_commit_index = state.commit_index
 
 

@@ -55,7 +55,7 @@ class PeerProgress:
         """In replicate: the entries of each AppendEntries without an ack."""
         self.inflight_bytes = 0
         self.sent_commit_index = 0
-        """The commit index that the last AppendEntries carried."""
+        """The commit index that the peer was last sent, or the commit offer if that was higher."""
         self.awaited_index = term_start_index
         """The highest index that a client or read on the peer is waiting for. Initially the first entry of the term."""
         self.replied_at = now

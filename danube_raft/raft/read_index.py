@@ -1,8 +1,9 @@
-"""ReadIndex: determines the commit index that a linearizable read must wait for (§6.4 of the Raft dissertation).
+"""ReadIndex: determines the index that a linearizable read must wait for (§6.4 of the Raft dissertation).
 
 - A read joins the next round, which has not been sent yet. A round records the commit index when it starts, and is
   confirmed when a quorum has replied to heartbeats sent after that start. This shows that no newer leader had been
   elected when the read arrived. Unlike a leader lease, it does not depend on clocks.
+- The read index also covers the leader's commit offers, because a follower may have committed them (`commit_offer.py`).
 - The read index is at least the first index of the leader's term, and the read waits until that entry is committed.
   Until then, a new leader cannot determine which entries its predecessors committed.
 - The caller counts one reply per voter, only from this term, and never from a passive node.
@@ -64,7 +65,7 @@ class ReadRounds:
         self._next_round_reads.append(read_id)
         return True
 
-    def start_round(self, commit_index: int) -> bool:
+    def start_round(self, min_read_index: int) -> bool:
         """Start a round if any read needs one.
 
         If this returns True, the caller must send heartbeats with `current_round`.
@@ -72,7 +73,7 @@ class ReadRounds:
         if not self._next_round_reads:
             return False
         self.current_round += 1
-        index = max(commit_index, self._term_start_index)
+        index = max(min_read_index, self._term_start_index)
         self._rounds.append(ReadRound(self.current_round, index, tuple(self._next_round_reads)))
         self._next_round_reads = []
         return True

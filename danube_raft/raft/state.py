@@ -88,6 +88,8 @@ class LeaderState:
         The leader never commits an earlier index by counting replicas (Figure 8 of the Raft paper), and confirms no
         read until this entry is committed.
         """
+        self.highest_offer_index = 0
+        """The highest commit offer that any peer was sent (`commit_offer.py`)."""
         self.elected_at = now
         self.reads = ReadRounds(term_start_index, max_reads)
         self.read_quorum: set[int] | None = None
@@ -148,6 +150,8 @@ class RaftState:
         self.commit_index = max(recovered.purged_index, recovered.commit_index)
         """Restored after a restart, so that the node can serve stale reads without a leader."""
         self.verified_index = self.commit_index
+        self.offer_index = 0
+        """The highest commit offer from the leader of this term (`commit_offer.py`)."""
         self.messages: list[PeerMessage] = []
         self.read_results: list[tuple[ReadId, int]] = []
         self.leader_state: LeaderState | None = None
@@ -267,7 +271,7 @@ class RaftState:
         self._clear_leader_state()
         if term > self.term:
             self.set_hard_state(term, 0)
-            self.verified_index = self.commit_index
+            self.forget_leader_log()
         if self.role in (PRE_CANDIDATE, CANDIDATE):
             self.election_at = self.now + self.random_election_backoff_ms()
         elif self.role == LEADER:
@@ -275,6 +279,11 @@ class RaftState:
         self.role = FOLLOWER
         self.leader_id = leader_id
         self.leader_low_space = False
+
+    def forget_leader_log(self) -> None:
+        """Discard what is known about the leader's uncommitted entries, because another leader may replace them."""
+        self.verified_index = self.commit_index
+        self.offer_index = 0
 
     def set_hard_state(self, term: int, vote: int) -> None:
         """Enter `term`, or vote in it."""

@@ -83,7 +83,7 @@ class AppendEntries(NamedTuple):
     """Entries that follow (prev_index, prev_term), with the leader's commit index and cluster time.
 
     `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support
-    CompareLog.
+    CompareLog. `offer_index` is a commit offer, or 0: up to there, the receiver's durable copy completes a quorum.
     """
 
     prev_index: int
@@ -92,6 +92,7 @@ class AppendEntries(NamedTuple):
     time_ms: int
     entries: tuple[Entry, ...]
     boot_nonce: int = 0
+    offer_index: int = 0
 
 
 class AppendReply(NamedTuple):
@@ -473,9 +474,9 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
         raise Malformed("a number in the header is out of range")
     message = message_type._make(fields[_HEADER_FIELD_COUNT:])
     if isinstance(message, AppendEntries):
-        prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce = message
+        prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index = message
         entries = _unpack_entries(raw_entries, prev_index, prev_term, header.term)
-        message = AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, boot_nonce)
+        message = AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, boot_nonce, offer_index)
     elif isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):

@@ -80,6 +80,8 @@ class Admission(Service):
         """Reads are served once everything up to this index is applied."""
         self._send_read_index_at = NEVER
         self._next_read_index_id = FIRST_READ_INDEX_ID
+        self._first_valid_read_index_id = FIRST_READ_INDEX_ID
+        """Replies with a lower ID belong to reads of clients, or to a previous leader."""
         self._initial_commit_index = UNKNOWN_INDEX
         """Stale reads are served once everything that was known to be committed at the start is applied."""
         self._client_port_open_deadline = NEVER
@@ -155,10 +157,11 @@ class Admission(Service):
     # ---------------------------------------------------------------- catching up
 
     def role_changed(self, now: int) -> None:
-        """Request a read index once there is a leader to confirm it."""
+        """Request a read index from each new leader, because the log may never reach a failed leader's read index."""
         if self._initial_commit_index == UNKNOWN_INDEX:
             self._initial_commit_index = self._replica.role.commit_index
-        if self._catch_up_target_index == UNKNOWN_INDEX:
+        if not self.caught_up and self._space_status.read_only_index < 0:
+            self._first_valid_read_index_id = self._next_read_index_id
             self._send_read_index_at = now if self._replica.role.leader_id else NEVER
             self.wake()
 
@@ -166,11 +169,11 @@ class Admission(Service):
         self.wake()
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
-        if reply.id < FIRST_READ_INDEX_ID or self._catch_up_target_index != UNKNOWN_INDEX:
+        if reply.id < self._first_valid_read_index_id or self._send_read_index_at == NEVER:
             return
         if reply.index != UNKNOWN_INDEX:
             self._catch_up_target_index, self._send_read_index_at = reply.index, NEVER
-        elif self._send_read_index_at != NEVER:
+        else:
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
 

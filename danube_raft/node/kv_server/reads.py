@@ -194,15 +194,23 @@ class ReadService(Service):
             self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """Retry the outstanding rounds, because rounds that were sent to a previous leader are lost."""
-        if self._replica.role.leader_id and self._retry_time_by_read_index_id:
-            self._retry_read_index_requests(set(self._retry_time_by_read_index_id))
+        """Retry the unfinished rounds with the new leader.
+
+        Rounds that were sent to a previous leader are lost. The log may never reach an index that such a leader has
+        confirmed, because the index need not be committed.
+        """
+        applied_index = self._replica.machine.applied_index
+        rounds = {round_id for round_id, (index, _) in self._confirmed_read_indexes.items() if index > applied_index}
+        rounds.update(self._retry_time_by_read_index_id)
+        if self._replica.role.leader_id and rounds:
+            self._retry_read_index_requests(rounds)
             self.wake()
 
     def _retry_read_index_requests(self, rounds: set[int]) -> None:
         """Move the reads of these rounds to the next round."""
         for round_id in rounds:
-            del self._retry_time_by_read_index_id[round_id]
+            self._retry_time_by_read_index_id.pop(round_id, None)
+            self._confirmed_read_indexes.pop(round_id, None)
 
         def move_to_next_round(barrier: ReadBarrier) -> ReadBarrier:
             if barrier[_BARRIER_READ_INDEX_ID_FIELD] not in rounds:
