@@ -23,8 +23,8 @@ Invariant 2 (reads): a read index is at least every index that any node had comm
     therefore at least the highest offer of this term. What followers committed in earlier terms precedes the leader's
     no-op, by Invariant 1.
 
-A read index may thus be uncommitted. If the leader fails, the log may never reach it, so a kv-server requests a new read
-index from the next leader. `tests/model/commit_offer.pml` checks both invariants exhaustively.
+A read index may thus be uncommitted. If the leader fails, the log may never reach it, so a kv-server requests a new
+read index from the next leader. `tests/model/commit_offer.pml` checks both invariants exhaustively.
 """
 
 from __future__ import annotations

@@ -277,9 +277,14 @@ def flush(state: RaftState) -> None:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
-        is_commit_awaited = progress.sent_commit_index < progress.awaited_index and (
-            progress.sent_commit_index < commit_index
-            or progress.sent_commit_index < _offer_index(state, peer_id, progress, progress.next_index - 1)
+        # After an offer, the commit index is deferred but still sent, because nodes of 0.3.0 ignore offers.
+        announced_index = max(progress.sent_commit_index, progress.sent_offer_index)
+        is_commit_awaited = announced_index < progress.awaited_index and (
+            announced_index < commit_index
+            or (
+                announced_index < state.writes.durable_index
+                and announced_index < _offer_index(state, peer_id, progress, progress.next_index - 1)
+            )
         )
         if (
             progress.next_index <= last_index
@@ -305,7 +310,7 @@ def _offer_index(state: RaftState, peer_id: int, progress: PeerProgress, sent_in
     Only a waiting peer gets an offer, because reads must wait for every offered entry.
     """
     commit_index, durable_index = state.commit_index, state.writes.durable_index
-    if progress.awaited_index <= commit_index or progress.state != REPLICATE:
+    if min(progress.awaited_index, durable_index) <= commit_index or progress.state != REPLICATE:
         return 0
     index = commit_offer.offerable_index(state, peer_id, sent_index, durable_index)
     return index if index > commit_index else 0
@@ -413,7 +418,7 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
         peer_id,
         peer.AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, state.boot_nonce, offer_index),
     )
-    progress.sent_commit_index = offer_index or commit_index
+    progress.sent_commit_index, progress.sent_offer_index = commit_index, offer_index
     if offer_index:
         state.as_leader.highest_offer_index = max(state.as_leader.highest_offer_index, offer_index)
     if progress.state == PROBE:
@@ -440,7 +445,7 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:
             state.send(peer_id, heartbeat)
-            if progress.sent_commit_index < state.commit_index <= progress.match_index:
+            if progress.match_index >= state.commit_index:
                 progress.sent_commit_index = state.commit_index
 
 

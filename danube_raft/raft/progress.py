@@ -37,6 +37,7 @@ class PeerProgress:
         "read_round",
         "replied_at",
         "sent_commit_index",
+        "sent_offer_index",
         "state",
     )  # fmt: skip
 
@@ -55,7 +56,9 @@ class PeerProgress:
         """In replicate: the entries of each AppendEntries without an ack."""
         self.inflight_bytes = 0
         self.sent_commit_index = 0
-        """The commit index that the peer was last sent, or the commit offer if that was higher."""
+        """The commit index that the last AppendEntries carried."""
+        self.sent_offer_index = 0
+        """The commit offer that the last AppendEntries carried, or 0."""
         self.awaited_index = term_start_index
         """The highest index that a client or read on the peer is waiting for. Initially the first entry of the term."""
         self.replied_at = now

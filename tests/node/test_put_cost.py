@@ -15,8 +15,8 @@ from danube_raft.config import Config
 PUTS = 50
 PAUSE_MS = 2
 """The interval between two puts of the only client."""
-MAX_ITERATIONS = {"leader": 12.4, "follower": 13.8}
-MAX_CALLS = {"leader": 520, "follower": 560}
+MAX_ITERATIONS = {"leader": 12.4, "follower": 12.8}
+MAX_CALLS = {"leader": 520, "follower": 585}
 TOTALS = Counter()
 
 

@@ -318,6 +318,8 @@ class Script:
         fields = message._asdict()
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
+        if not fields.get("offer_index"):
+            fields.pop("offer_index", None)
         # Unusual values are printed only when they occur.
         for field in ("low_space", "memory_capacity_bytes", "memory_node_id", "is_memory_full"):
             if not fields.get(field):

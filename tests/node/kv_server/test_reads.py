@@ -142,3 +142,14 @@ def test_reads_beyond_quota_are_rejected(tmp_path):
     node.send_and_run("get", 2, "/k1", min_revision=(CLUSTER_ID, 100))
     send_linearizable_reads(node, 3)
     assert error_code(node, 3) == errors.Overloaded.code
+
+
+def test_read_index_that_failed_leader_never_committed_is_replaced(node):
+    send_linearizable_reads(node, 1)
+    (first_round,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES + 5))
+    node.receive_from_consensus(FOLLOWER._replace(term=2))
+    (second_round,) = node.pop_sent(local.ReadIndex)
+    assert succeeded_ids(node, 1) == []
+    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == [1]

@@ -74,7 +74,9 @@ def test_startup_read_index_is_retried_only_with_leader(node):
     node.now += 1_000
     node.tick()
     assert node.pop_sent(local.ReadIndex) == []
-    node.receive_from_consensus(FOLLOWER, local.ReadReady(FIRST_READ_INDEX_ID, 1))
+    node.receive_from_consensus(FOLLOWER)
+    (request,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(request.id, 1))
     assert not node.kv.ready
     node.commit(NOOP)
     assert node.kv.ready
@@ -170,3 +172,13 @@ def test_serving_requests_creates_no_reference_cycles():
         assert gc.collect() == 0
     finally:
         gc.enable()
+
+
+def test_startup_read_index_of_failed_leader_is_replaced(node):
+    node.receive_from_consensus(FOLLOWER)
+    (first_request,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(first_request.id, 5), FOLLOWER._replace(term=2))
+    (second_request,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(first_request.id, 5), local.ReadReady(second_request.id, 1))
+    node.commit(NOOP)
+    assert node.kv.ready
