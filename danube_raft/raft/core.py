@@ -194,6 +194,10 @@ class Core:
             and leader.is_waiting_for_peers(state)
         )
 
+    def enable_commit_offers(self) -> None:
+        """Report that every member supports commit offers (`commit_offer.py`)."""
+        self._state.are_commit_offers_enabled = True
+
     def on_applied(self, index: int) -> None:
         """Report that the state machine has applied everything up to `index`."""
         self._state.delivery.advance_applied_index(index)

@@ -277,7 +277,7 @@ def flush(state: RaftState) -> None:
         leader_state.deferred_peers = None
     leader_state.needs_snapshot = False
     for peer_id, progress in leader_state.peers.items():
-        # After an offer, the commit index is deferred but still sent, because nodes of 0.3.0 ignore offers.
+        # After an offer, the commit index is deferred but still sent, because the peer may have discarded the offer.
         announced_index = max(progress.sent_commit_index, progress.sent_offer_index)
         is_commit_awaited = announced_index < progress.awaited_index and (
             announced_index < commit_index

@@ -152,6 +152,7 @@ class RaftState:
         self.verified_index = self.commit_index
         self.offer_index = 0
         """The highest commit offer from the leader of this term (`commit_offer.py`)."""
+        self.are_commit_offers_enabled = False
         self.messages: list[PeerMessage] = []
         self.read_results: list[tuple[ReadId, int]] = []
         self.leader_state: LeaderState | None = None

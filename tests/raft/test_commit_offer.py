@@ -201,7 +201,7 @@ def test_next_leader_has_write_that_only_follower_committed():
     assert cluster[3].term_at(index) == term
 
 
-def test_follower_that_ignores_offers_gets_commit_index_soon():
+def test_follower_that_discards_offer_gets_commit_index_soon():
     cluster = cluster_with_leader()
     index = forward_write(cluster, 2)
     cluster.sync(1)

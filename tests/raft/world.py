@@ -158,6 +158,7 @@ class Node:
         self.read_results = {}
         self.lost_acks = []
         self.core = Core(self.node_id, self.config, self.disk.recovered(), self.random, self.world.now)
+        self.core.enable_commit_offers()
 
     def has_deferred_messages(self):
         """Whether this node is the leader and has deferred messages to send."""

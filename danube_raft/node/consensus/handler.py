@@ -69,6 +69,7 @@ MAX_APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
+COMMIT_OFFERS_FEATURE_LEVEL = 4
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
 _MESSAGE_TYPES_FOR_DIAGNOSTICS = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
@@ -232,6 +233,8 @@ class Consensus(Handler):
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
         message after a heartbeat interval has passed.
         """
+        if self._member_changes.feature_level >= COMMIT_OFFERS_FEATURE_LEVEL:
+            core.enable_commit_offers()
         self._snapshot_coordinator.tick(core, self._is_kv_state_loaded, self._history_check.leader_term_starts, now)
         self._leaderless_logger.tick(core, now)
         if core.commit_index > self._commit_index_sent_to_log and not core.passive:

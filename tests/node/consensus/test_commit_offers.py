@@ -1,0 +1,30 @@
+"""Commit offers on whole nodes: the feature level that enables them, and the acknowledgment of a write."""
+
+import pytest
+from stepped_cluster import ClusterNode, SteppedCluster
+
+from danube_raft.config import Config
+from danube_raft.kv import limits
+from danube_raft.wire import peer
+
+
+class ClusterWithLostAcks(SteppedCluster):
+    drops_acks = False
+
+    def _deliver(self, sender, item):
+        if not (self.drops_acks and isinstance(item.message, peer.AppendReply | peer.HeartbeatReply)):
+            super()._deliver(sender, item)
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_offers_start_at_feature_level_4(monkeypatch, level):
+    monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
+    cluster = ClusterWithLostAcks([ClusterNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
+    leader = cluster.await_leader()
+    cluster.advance(3_000)
+    assert leader.kv.replica.machine.feature_level == level
+    follower = next(node for node in cluster.running_nodes() if node is not leader)
+    cluster.drops_acks = True
+    request_id = follower.send("put", "/key", b"value", timeout_ms=5_000)
+    cluster.advance(50)
+    assert len(follower.pop_replies(request_id)) == (level == 4)
