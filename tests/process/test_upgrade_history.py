@@ -1,0 +1,53 @@
+"""The clients' history stays linearizable during a rolling upgrade, and once the new feature level takes effect."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+from history import History
+from history_checks import check_all
+from release import CHECKOUT, ReleaseUnavailableError, extract_release
+
+from tests.bench.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
+
+
+def test_history_of_rolling_upgrade_is_linearizable(tmp_path):
+    try:
+        old_release = extract_release(LATEST_RELEASE, tmp_path / "release")
+    except ReleaseUnavailableError as error:
+        pytest.skip(str(error))
+    steps = []
+    with released_cluster(tmp_path, old_release) as cluster:
+        hold_level(cluster, old_release)
+        history = History("upgrade", cluster.endpoints)
+
+        def run_step(change, *arguments):
+            steps.append(SimpleNamespace(started_at=time.monotonic()))
+            change(*arguments)
+            ended_at = time.monotonic()
+            cluster.until(lambda: history.time_when_all_wrote(history.pinned_clients, ended_at), "writes at each node")
+
+        def kill_and_restart_leader():
+            leader = cluster.await_leader()
+            leader.kill_all()
+            cluster.restart(leader)
+
+        try:
+            history.start()
+            for node in cluster.nodes:
+                run_step(replace_node, node, CHECKOUT)
+                run_step(kill_and_restart_leader)
+            run_step(raise_level, cluster)
+            run_step(kill_and_restart_leader)
+            history.finish()
+        finally:
+            history.close()
+    watcher_changes = [watcher.changes for watcher in history.watchers]
+    # Deleting the key that holds the feature level consumes a revision.
+    check_all(
+        history.operations(), watcher_changes, history.first_revision, history.end_revision, steps, is_only_writer=False
+    )
+    assert history.errors() == []
+    print(f"{len(history.operations())} operations in {len(steps)} steps are linearizable")
