@@ -50,6 +50,8 @@ class Load(NamedTuple):
     keys: int = 1_000
     value_bytes: int = 256
     watchers: int = 100
+    endpoint_count: int = 3
+    """The number of endpoints that the client receives, starting with a follower."""
 
 
 def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
@@ -70,7 +72,7 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     # election.
     leader = nodes.await_leader()
     endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
-    endpoint_list = ",".join(endpoints[leader + 1 :] + endpoints[: leader + 1])
+    endpoint_list = ",".join((endpoints[leader + 1 :] + endpoints[: leader + 1])[: load.endpoint_count])
     base_command = load_command(client, nodes.name, nodes.tree)
     if client == GENERATOR:
         return _measure_capacity(base_command, endpoint_list, load, seconds)

@@ -32,6 +32,7 @@ class Case(NamedTuple):
 CASES = {
     "next-write": Case("seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"),
     "put-1": Case("puts/s, 1 client", Load("put")),
+    "put-follower": Case("puts/s, 1 client at a follower", Load("put", endpoint_count=1)),
     "put-30": Case("puts/s, 30 clients", Load("put", 30)),
     "put-300": Case("puts/s, 300 clients", Load("put", 300)),
     "put-1000": Case("puts/s, 1,000 clients", Load("put", 1_000)),
@@ -48,13 +49,13 @@ last because they leave work in the background."""
 
 _NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
 _DELAYED_NETWORK_CASES = {
-    GO: ("put-1", "put-300", "get-linearizable"),
+    GO: ("put-1", "put-follower", "put-300", "get-linearizable"),
     PYTHON: ("put-1", "put-1000"),
     RUST: ("put-1", "put-1000"),
 }
 PLAN: dict[int, dict[str, Collection[str]]] = {
     0: {
-        GO: CASES.keys() - {"get-1000", "capacity"},
+        GO: CASES.keys() - {"put-follower", "get-1000", "capacity"},
         PYTHON: _NATIVE_CLIENT_CASES,
         RUST: _NATIVE_CLIENT_CASES,
         GENERATOR: ("capacity",),
