@@ -1,4 +1,4 @@
-"""Group commit for the etcd process: requests wait for each other only while the host is short of CPU.
+"""Group commit for the etcd process: writes wait for each other only while a shortage of CPU dominates their latency.
 
 However small it is, each batch costs about a dozen event-loop iterations across the cluster. With idle CPUs, small
 batches are fastest because they keep all processes busy. On an overloaded host that overhead takes CPU time from the
@@ -9,6 +9,9 @@ requests, so larger batches are faster.
 - Requests may be stuck, so the client count is capped below twice the size of the last batch. After a batch of one
   request, nothing waits.
 - The wait grows with the number of clients and with the CPU contention, up to `max_wait_s`.
+- Larger batches shorten only the time that writes spend in queues, not the network round trip or the fsync. The *base
+  latency* is the lowest recent latency of a write. The wait is limited to the latency in excess of twice the base, so
+  nothing waits on a network whose round trip dominates.
 - The wait is measured from the last batch, so the first request after an idle period is sent immediately.
 """
 
@@ -25,6 +28,10 @@ WAIT_PER_CLIENT_S: Final = 0.004
 CLIENT_FRACTION_TO_WAIT_FOR: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
 CPU_SAMPLE_INTERVAL_S: Final = 0.1
+BASE_LATENCY_LIFETIME_S: Final = 60.0
+"""The base latency is measured again after this time, because the leader or the network may have changed."""
+LATENCY_SAMPLE_WEIGHT: Final = 0.125
+"""The weight of a new sample in the average latency, as in TCP's smoothed round-trip time (RFC 6298)."""
 
 CpuTimes = Callable[[], tuple[int, int]]
 """Returns this thread's CPU time and its run-queue wait time."""
@@ -44,6 +51,14 @@ class BatchWindow:
         self._cpu_contention = 0.0
         self._last_cpu_times = cpu_times()
         self._next_measurement_at = 0.0
+        self._average_latency_s = self._base_latency_s = 0.0
+        self._base_latency_expires_at = -math.inf
+
+    def record_write_latency(self, latency_s: float, now: float) -> None:
+        """Record the time from sending a batch to the response to one of its writes."""
+        if latency_s <= self._base_latency_s or now >= self._base_latency_expires_at:
+            self._base_latency_s, self._base_latency_expires_at = latency_s, now + BASE_LATENCY_LIFETIME_S
+        self._average_latency_s += LATENCY_SAMPLE_WEIGHT * (latency_s - self._average_latency_s)
 
     def record_in_flight(self, in_flight_count: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
@@ -56,6 +71,7 @@ class BatchWindow:
         if client_count > 1:
             wait_s = min(
                 self._max_wait_s,
+                self._average_latency_s - 2 * self._base_latency_s,
                 WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD),
             )
         self.target_size = math.ceil(CLIENT_FRACTION_TO_WAIT_FOR * client_count) if wait_s > 0 else 0

@@ -1,10 +1,10 @@
 """The etcd process's connection to the kv-server of its node.
 
 It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
-logic. The requests of one event-loop iteration are sent in one frame, which on an overloaded host may wait for more
-(`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the
-node does not respond. A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it
-can restart.
+logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, a frame with only writes
+may wait for more (`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the
+connection is lost or the node does not respond. A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a
+lost connection so that it can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
 which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
@@ -34,21 +34,31 @@ from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS, TIMEOUT_MS, VERSION, WireReply
+from danube_raft.wire.client import (
+    REPLY_REQUEST_ID,
+    REPLY_RESULT,
+    REPLY_STATUS,
+    STATUS_OK,
+    TIMEOUT_MS,
+    VERSION,
+    WireReply,
+)
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
+from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
     MAX_REQUEST_DURATION_MS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
 )
-from danube_raft.wire.operations import LONG_POLL_OPERATIONS
+from danube_raft.wire.operations import LONG_POLL_OPERATIONS, OPERATIONS
 from danube_raft.wire.watch_operations import WatchCreditOp
 
 ReplyCallback = Callable[[WireReply], None]
 
 _SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+_WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _CALLBACK_TUPLE_INDEX: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
 _REPLY_HEADER_BYTES: Final = 2
@@ -183,6 +193,10 @@ class NodeLink:
         self._long_poll_count = 0
         """The number of pending polls. Batches do not wait for their clients."""
         self._batch_window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
+        self._last_write_id = 0
+        """The last write of the next batch, or 0."""
+        self._is_timing_write = False
+        """Whether the latency of a pending write is being measured for the batch window."""
         self._batch_send_timer: asyncio.Handle | None = None
         """Sends the next batch."""
         self._is_send_scheduled = False
@@ -212,7 +226,9 @@ class NodeLink:
         if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
-        if op in LONG_POLL_OPERATIONS:
+        if op in _WRITE_OPERATIONS:
+            self._last_write_id = request_id
+        elif op in LONG_POLL_OPERATIONS:
             callback = self._wrap_long_poll_callback(callback)
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
         self._pending_requests[request_id] = (
@@ -224,7 +240,8 @@ class NodeLink:
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         self._batch_request_count += 1
         if not self._is_send_scheduled:
-            if self._batch_request_count >= self._batch_window.target_size:
+            # A read needs no log entry, so it gains little from a larger batch.
+            if request_id != self._last_write_id or self._batch_request_count >= self._batch_window.target_size:
                 self._send_soon()
             elif self._batch_send_timer is None:
                 self._batch_send_timer = self._loop.call_later(
@@ -239,6 +256,21 @@ class NodeLink:
 
         self._long_poll_count += 1
         return on_reply
+
+    def _time_write(self, request_id: int) -> None:
+        """Report the latency of a write that is sent now to the batch window, if the write succeeds."""
+        callback, reply_deadline, user = self._pending_requests[request_id]
+        sent_at = monotonic()
+
+        def on_reply(reply: WireReply) -> None:
+            self._is_timing_write = False
+            if reply[REPLY_STATUS] == STATUS_OK:
+                now = monotonic()
+                self._batch_window.record_write_latency(now - sent_at, now)
+            callback(reply)
+
+        self._is_timing_write = True
+        self._pending_requests[request_id] = on_reply, reply_deadline, user
 
     def abandon(self, request_id: int) -> None:
         """Stop waiting for the response to a request. Its callback receives `CONNECTION_LOST_REPLY`."""
@@ -315,7 +347,10 @@ class NodeLink:
         if self._batch_request_count or not self._is_send_blocked:
             # The rest of a blocked batch is not a new batch.
             self._batch_window.record_batch(self._batch_request_count, monotonic())
-        self._batch_request_count, self._batch_send_timer, self._is_send_scheduled = 0, None, False
+        if not self._is_timing_write and self._last_write_id in self._pending_requests:
+            self._time_write(self._last_write_id)
+        self._batch_request_count = self._last_write_id = 0
+        self._batch_send_timer, self._is_send_scheduled = None, False
         if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
             self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.

@@ -20,8 +20,15 @@ def contended_cpu_times(percent):
     return zip(itertools.count(0, 100 - percent), itertools.count(0, percent)).__next__
 
 
-def window_after_batch(percent, clients, max_s=0.1):
+def window_with_latencies(max_s, percent, base_s, typical_s):
     window = BatchWindow(max_s, contended_cpu_times(percent))
+    for latency_s in (base_s, *[typical_s] * 100):
+        window.record_write_latency(latency_s, 5.0)
+    return window
+
+
+def window_after_batch(percent, clients, max_s=0.1, base_s=0.002, typical_s=1.0):
+    window = window_with_latencies(max_s, percent, base_s, typical_s)
     window.record_in_flight(clients)
     window.record_batch(clients, 5.0)
     return window
@@ -43,8 +50,27 @@ def test_batch_wait_grows_with_client_count_and_cpu_contention():
     assert [window.target_size for window in windows] == [2, 18, 18, 1_800]
 
 
+@pytest.mark.parametrize(("base_s", "typical_s", "wait_s"), [(0.06, 0.11, 0), (0.06, 0.13, 0.01), (0.002, 0.03, 0.026)])
+def test_batch_waits_only_for_latency_beyond_twice_the_base(base_s, typical_s, wait_s):
+    window = window_after_batch(90, 300, base_s=base_s, typical_s=typical_s)
+    assert max(0, window.closes_at - 5.0) == pytest.approx(wait_s, abs=1e-6)
+    assert bool(window.target_size) == bool(wait_s)
+
+
+def test_base_latency_follows_network_that_became_slower():
+    window = window_after_batch(90, 300, typical_s=0.06)
+    assert window.target_size
+    now = 5.0 + batch_window.BASE_LATENCY_LIFETIME_S
+    window.record_write_latency(0.06, now)
+    window.record_in_flight(300)
+    window.record_batch(300, now)
+    assert window.target_size == 0
+
+
 def test_missing_cpu_statistics_mean_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
+    window.record_write_latency(0.002, 5.0)
+    window.record_write_latency(1.0, 5.0)
     window.record_in_flight(30)
     window.record_batch(30, 5.0)
     assert window.target_size == 0
@@ -58,6 +84,8 @@ def test_cpu_times_never_decrease():
 
 class FakeKvServer:
     """The other end of a link on an overloaded host."""
+
+    status = 0
 
     def __enter__(self):
         self._context = zmq.asyncio.Context()
@@ -80,12 +108,12 @@ class FakeKvServer:
             await next_iteration.wait()
 
     async def receive_batch(self):
-        """The operations of the next batch. Only gets receive a response."""
+        """The operations of the next batch. Only puts receive a response."""
         identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
         requests = list(codec.unpack_stream(body))
         for request in requests:
-            if request[OP] == "get":
-                reply = codec.pack((VERSION, request[REQUEST_ID], 0, 1, 1, 1, 1))
+            if request[OP] == "put":
+                reply = codec.pack((VERSION, request[REQUEST_ID], self.status, 1, 1, 1, 1))
                 await self._socket.send_multipart([identity, reply])
                 await asyncio.wait_for(self._responses.get(), 10)
         return [request[OP] for request in requests]
@@ -101,38 +129,55 @@ class FakeKvServer:
 def node(monkeypatch):
     """A node whose clients' batch window never closes, unless a test changes the window."""
     monkeypatch.setattr(batch_window, "WAIT_PER_CLIENT_S", 1_000)
-    monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, contended_cpu_times(80)))
+    monkeypatch.setattr(node_link, "BatchWindow", lambda *_: window_with_latencies(1_000, 80, 0, 1e9))
     return FakeKvServer()
 
 
 async def test_batch_is_flushed_once_most_clients_have_queued_a_request(node):
     with node:
-        await node.send_together(*["get"] * 10)
-        await node.request(*["get"] * 6)
-        assert await node.receive_batch() == ["get"] * 6
+        await node.send_together(*["put"] * 10)
+        await node.request(*["put"] * 6)
+        assert await node.receive_batch() == ["put"] * 6
+
+
+async def test_read_is_not_held_and_keeps_its_order(node):
+    with node:
+        await node.send_together(*["put"] * 10)
+        await node.request("put", "get")
+        assert await node.receive_batch() == ["put", "get"]
+
+
+@pytest.mark.parametrize(("status", "sample_count"), [(0, 1), (1, 0)], ids=["applied", "rejected"])
+async def test_one_successful_write_of_a_batch_is_timed(node, monkeypatch, status, sample_count):
+    samples = []
+    with node:
+        monkeypatch.setattr(BatchWindow, "record_write_latency", lambda _, latency_s, __: samples.append(latency_s))
+        node.status = status
+        await node.send_together(*["put"] * 10)
+    assert len(samples) == sample_count
 
 
 async def test_pending_long_polls_do_not_delay_request_batch(node):
     with node:
         await node.send_together("leadership_poll", *["watch_poll"] * 10)
-        await node.request("get")
-        assert await node.receive_batch() == ["get"]
+        await node.request("put")
+        assert await node.receive_batch() == ["put"]
 
 
 async def test_watch_flow_control_message_flushes_request_batch_in_order(node):
     with node:
-        await node.send_together(*["get"] * 10)
-        await node.request("get")
+        await node.send_together(*["put"] * 10)
+        await node.request("put")
         node.link.send_one_way(b"", "watch_credit", 1, 0)
-        assert await node.receive_batch() == ["get", "watch_credit"]
+        assert await node.receive_batch() == ["put", "watch_credit"]
 
 
-@pytest.mark.parametrize("op", ["get", "put"], ids=["idle clients", "blocked clients"])
+@pytest.mark.parametrize("op", ["put", "delete"], ids=["idle clients", "blocked clients"])
 async def test_later_batches_do_not_wait_for_clients_that_became_idle(node, monkeypatch, op):
     with node:
         with monkeypatch.context() as patch:
             patch.setattr(batch_window, "WAIT_PER_CLIENT_S", 0.001)
             await node.send_together(*[op] * 10)
         for _ in range(3):
-            await node.request("get")
-            assert await node.receive_batch() == ["get"]
+            await node.request("put")
+            assert await node.receive_batch() == ["put"]
