@@ -6,7 +6,7 @@
 | keys and their version history | `record.py`, `history.py` |
 | transactions | `transaction.py` |
 | leases and TTLs | `leases.py` |
-| locks | `locks.py` |
+| locks, and the index of their queues | `locks.py`, `lock_index.py` |
 | deduplication of retried writes | `sessions.py`, `results.py` |
 | users, permissions and reserved keys | `users.py`, `accounts.py`, `permissions.py`, `reserved.py` |
 | writes that a full store still accepts | `quota.py` |

@@ -52,7 +52,7 @@ LEASE_OVERHEAD_BYTES = 320
 """How much a lease adds to the size of the state."""
 
 MAX_KEYS_PER_LOCK = 1_000
-"""Maximum number of keys under a lock's name. Every lock request scans all of them."""
+"""Maximum number of keys under a native lock's name."""
 
 LEASE_PAGE_SIZE = 250
 """Maximum number of leases in one `lease_list` response."""

@@ -11,7 +11,7 @@ would then hold the lock.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter
 
@@ -43,21 +43,9 @@ def check_queue_capacity(history: History, name: str) -> None:
         raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
 
 
-def read_queue(history: History, name: str) -> Sequence[Record]:
-    """Return a lock's queue entries, holder first, ignoring other keys under its name.
-
-    Raises InvalidArgument if there are more than `MAX_KEYS_PER_LOCK` keys under the name.
-    """
-    keys = _list_keys_under_lock(history, name)
-    if len(keys) > limits.MAX_KEYS_PER_LOCK:
-        raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
-    lease_id_offset = len(name) + 1
-    waiters = [
-        key
-        for key in keys
-        if isinstance(key, str) and key[lease_id_offset:].isascii() and key[lease_id_offset:].isdigit()
-    ]
-    return sorted([history.records[key] for key in waiters], key=waiter_sort_key)
+def is_native_waiter_key(key: AnyKey, lease_id_offset: int) -> bool:
+    """Whether a key under a lock's name is a queue entry of a native client: it ends with a decimal lease ID."""
+    return isinstance(key, str) and key[lease_id_offset:].isascii() and key[lease_id_offset:].isdigit()
 
 
 def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockRow], int]:
@@ -86,8 +74,8 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
 def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
     """Return the names of the locks under a prefix, and the work done to find them.
 
-    Locks are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal or,
-    as etcd clients write it, in hexadecimal.
+    Lock names are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal
+    or, as etcd clients write it, in hexadecimal.
     """
     names, work_units = set(), 0
     for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LOCK_LIST_WORK_UNITS + 1):
@@ -115,10 +103,5 @@ def _iter_leased_keys(history: History, leases: Leases, prefix: AnyKey) -> Itera
 
 def _is_waiter(record: Record, name: str) -> bool:
     """Whether a record under the lock's name is a queue entry of a native client or an etcd client."""
-    suffix = record[KEY][len(name) + 1 :]
-    return isinstance(suffix, str) and ((suffix.isascii() and suffix.isdigit()) or suffix == f"{record[LEASE]:x}")
-
-
-def _list_keys_under_lock(history: History, name: str) -> list[AnyKey]:
-    """Return the keys under the lock's name, up to one more than the limit."""
-    return list(islice(history.keys(*prefix_range(name + "/")), limits.MAX_KEYS_PER_LOCK + 1))
+    key, lease_id_offset = record[KEY], len(name) + 1
+    return is_native_waiter_key(key, lease_id_offset) or key[lease_id_offset:] == f"{record[LEASE]:x}"

@@ -8,6 +8,8 @@ from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     ADMIN,
     EMPTY_PREFIX,
+    READ,
+    UNBOUNDED,
     WRITE,
     BoolArg,
     BytesArg,
@@ -16,6 +18,7 @@ from danube_raft.wire.declarations import (
     LeaseOrZeroArg,
     NonNegativeArg,
     Operation,
+    OptionalBoundArg,
     PositiveArg,
     PrefixArg,
     RemovedResult,
@@ -145,6 +148,26 @@ class LockOp(Operation[LockResult], name="lock", kind=WRITE, is_repeatable=True,
     def result_to_wire(self, result: LockResult) -> WireArray:
         """The replicated result is only the token. The responding node adds the position when the wait ends."""
         return (result.fencing_token,)
+
+
+class LockWaiterResult(NamedTuple):
+    """A waiter, and the key of the waiter directly ahead of it."""
+
+    record: WireRecord | None
+    predecessor_key: str | bytes | None
+
+
+class LockWaiterOp(Operation[LockWaiterResult], name="lock_waiter", kind=READ):
+    """Find a waiter in a lock or election of etcd clients, whose queue is all keys with `prefix`, oldest first.
+
+    Result: record of `key` (nil: of the oldest key) or nil if it is not in the queue, key directly ahead of it or nil.
+    """
+
+    prefix: PrefixArg
+    key: OptionalBoundArg = UNBOUNDED
+
+    def required_permissions(self) -> RequiredPermissions:
+        return permissions.read_prefix(self.prefix)
 
 
 class LockRow(NamedTuple):

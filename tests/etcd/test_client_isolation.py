@@ -64,7 +64,7 @@ async def test_failed_lock_call_keeps_waiter_key_that_it_did_not_create(path):
     call = FakeNodeCall(path)
     call.send(name=b"l", lease=1, end=True)
     send_replies(call, reply(False, ((9, 2, None),)), error_reply(NoLeader))
-    assert [op for op, *_ in call.link.requests] == ["txn", "range"]
+    assert [op for op, *_ in call.link.requests] == ["txn", "lock_waiter"]
 
 
 @pytest.mark.process
@@ -132,17 +132,6 @@ def test_concurrent_range_reads_share_memory_limit_including_key_bytes(monkeypat
     start_range().send(page)
 
 
-@pytest.mark.parametrize("path", ["/v3electionpb.Election/Leader", "/v3electionpb.Election/Observe"])
-async def test_reading_election_candidates_counts_against_range_memory_limit(path):
-    """A name may be a prefix of very many keys."""
-    call = FakeNodeCall(path)
-    call.send(name=b"e")
-    send_replies(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
-    assert pages.PageBudget._held_bytes_of_all_reads > 2_000
-    send_replies(call, error_reply(NoLeader))
-    assert pages.PageBudget._held_bytes_of_all_reads == 0
-
-
 @pytest.mark.parametrize(
     "fields",
     [
@@ -161,7 +150,7 @@ async def test_election_observer_finds_leader_with_one_read():
     """A second read could fail, and would need another permission."""
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
-    send_replies(call, reply((record("e/1", 9),), None, 9, 1))
+    send_replies(call, reply(record("e/1", 9), None))
     assert [response.kv.key for response in call.take_responses()] == [b"e/1"]
 
 
@@ -169,9 +158,9 @@ async def test_election_observer_rereads_candidates_only_after_leader_is_deleted
     """With an empty name, the queue is the whole store, and every write changes it."""
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
-    send_replies(call, reply((record("e/1", 9), record("e/2", 10)), None, 10, 2), reply((), 11, False))
-    send_replies(call, reply(((1, record("e/1", 12), None),), 12, False), reply((record("e/2", 10),), None, 12, 1))
-    assert [op for op, *_ in call.link.requests] == ["range", "watch_poll", "watch_poll", "range", "watch_poll"]
+    send_replies(call, reply(record("e/1", 9), None, revision=10), reply((), 11, False))
+    send_replies(call, reply(((1, record("e/1", 12), None),), 12, False), reply(record("e/2", 10), None))
+    assert [op for op, *_ in call.link.requests] == ["lock_waiter", *["watch_poll"] * 2, "lock_waiter", "watch_poll"]
     assert [arguments[:2] for _, arguments, _ in call.link.requests[1:3]] == [(b"e/1", 10), (b"e/1", 11)]
     assert [response.kv.key for response in call.take_responses()] == [b"e/1", b"e/2"]
 
@@ -180,9 +169,9 @@ async def test_election_observer_gets_each_leader_value_exactly_once():
     call = FakeNodeCall("/v3electionpb.Election/Observe")
     call.send(name=b"e")
     changes = record("e/1", 10, b"b"), record("e/1f", 11, b"other"), record("e/1", 12, b"c")
-    send_replies(call, reply((record("e/1", 9, b"a"),), None, 9, 1))
+    send_replies(call, reply(record("e/1", 9, b"a"), None, revision=9))
     send_replies(call, reply([(0, change, None) for change in changes], 12, False))
-    send_replies(call, error_reply(Compacted), reply((changes[2],), None, 20, 1))
+    send_replies(call, error_reply(Compacted), reply(changes[2], None, revision=20))
     assert [(response.kv.value, response.header.revision) for response in call.take_responses()] == [
         (b"a", 9), (b"b", 10), (b"c", 12)
     ]  # fmt: skip
@@ -193,7 +182,7 @@ async def test_lock_is_released_if_client_disconnects_just_before_acquiring():
     call.send(name=b"l", lease=1, end=True)
     send_replies(call, reply(True, ((9, 1, None),)))
     call.client.server.connection_lost()
-    send_replies(call, reply((record("l/1", 9),), None, 9, 1))
+    send_replies(call, reply(record("l/1", 9), None))
     assert call.link.requests[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),), ()))
 
 
@@ -234,7 +223,7 @@ def test_election_leader_rpc_needs_only_one_read():
     procedure = election.get_leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
     next(procedure)
     with pytest.raises(StopIteration):
-        procedure.send(reply((record("e/1", 9),), None, 9, 1))
+        procedure.send(reply(record("e/1", 9), None))
 
 
 @pytest.mark.parametrize(("method", "lease_id"), [("TimeToLive", 0), ("TimeToLive", 7), ("KeepAlive", 0)])

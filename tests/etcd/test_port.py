@@ -183,8 +183,8 @@ def test_plain_http_response_waits_for_end_of_request_body(path, status):
     assert (client.response(stream_id)[0][":status"], client.resets()) == (status, {})
 
 
-def reply(*result):
-    return (1, 1, 0, 1, 1, 1, 1, *result)
+def reply(*result, revision=1):
+    return (1, 1, 0, 1, 1, 1, revision, *result)
 
 
 def record(key, revision, value=b""):
@@ -233,15 +233,11 @@ async def test_malformed_watch_request_cancels_watches_of_its_stream():
     assert call.link.one_way_requests == [("watch_cancel", 1)]
 
 
-async def test_lock_waits_for_older_waiter_on_later_page_of_range_read():
+async def test_lock_waits_for_change_of_its_predecessor():
     call = FakeNodeCall("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
-    for result in (
-        (True, ((9, 1, None),)),
-        ((record("l/1", 9),), b"token", 9, 1),
-        ((record("l/2", 3),), None, 9, 1),
-    ):
-        call.link.requests[-1][2](reply(*result))
+    for result in ((True, ((9, 1, None),)), (record("l/1", 9), "l/2")):
+        call.link.requests[-1][2](reply(*result, revision=9))
     assert call.link.requests[-1][:2] == ("watch_poll", WatchPollOp(b"l/2", after_revision=9, wait_ms=10_000))
 
 

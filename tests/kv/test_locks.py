@@ -6,9 +6,8 @@ from kv_driver import Driver, request
 from danube_raft import errors
 from danube_raft.kv import limits, machine, transaction
 from danube_raft.kv.leases import Leases
-from danube_raft.kv.locks import read_queue
+from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
-from danube_raft.wire.records import KEY
 
 
 @pytest.fixture
@@ -73,8 +72,7 @@ def test_leases_count_towards_state_size(store, monkeypatch):
 def lock(store, name, lease, value=b""):
     """Request a lock. Returns the fencing token and the number of entries ahead in the queue."""
     (token,) = store.execute("lock", name, lease, 0, value)
-    waiters = [record[KEY] for record in read_queue(store.machine.history, name)]
-    return token, waiters.index(f"{name}/{lease}")
+    return token, LockIndex().read_native_queue(store.machine.history, name).find_position(f"{name}/{lease}")
 
 
 def test_lock_is_granted_in_request_order(store):
@@ -130,7 +128,7 @@ def test_full_lock_queue_rejects_new_waiters(store, monkeypatch):
     assert lock(store, "/a", 2)[1] == 1
     store.execute("put", "/a/others", b"")
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
-        read_queue(store.machine.history, "/a")
+        LockIndex().read_native_queue(store.machine.history, "/a")
 
 
 def test_late_lock_request_does_not_restore_deleted_waiter(store):

@@ -21,7 +21,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import reads
 from danube_raft.kv.events import EventOptions
-from danube_raft.kv.locks import read_queue
+from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import NO_SUCH_KEY
@@ -632,7 +632,7 @@ class MachineVersusModel(RuleBasedStateMachine):
             lease_state.id: ([lease_state.ttl_ms, lease_state.deadline_ms, lease_state.private], set(lease_state.keys))
             for lease_state in machine.leases.all()
         } == {lease: (fields, set(model.attached_keys(lease))) for lease, fields in model.leases.items()}
-        assert [record[0] for record in read_queue(machine.history, "/a")] == model.lock_queue("/a")
+        assert list(LockIndex().read_native_queue(machine.history, "/a")) == model.lock_queue("/a")
         deadlines = [deadline for _, deadline, _ in model.leases.values()]
         assert machine.leases.next_deadline() == min(deadlines, default=None)
 

@@ -112,6 +112,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "diagnostics": ((), ()),
     "usage": ((), ()),
     "member_report": ((7, "status"), (7, "status")),
+    "lock_waiter": (("/l/",), ("/l/", None)),
     "lock_list": ((), ("",)),
     "whoami": ((), ()),
     "members": ((), ()),

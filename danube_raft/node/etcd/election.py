@@ -13,8 +13,8 @@ from danube_raft.node.etcd.locks import (
     LONG_POLL_TIMEOUT_MS,
     PUT_ARGUMENT_COUNT,
     await_key_change,
+    find_waiter,
     join_queue,
-    read_waiters,
 )
 from danube_raft.node.etcd.records import (
     NON_RETRYABLE_STATUSES,
@@ -73,11 +73,11 @@ def _apply_if_still_leader(leader: Any, step: WireStep) -> Generator[NodeRequest
 
 def get_leader(request: Any) -> Procedure:
     """Serve Leader."""
-    candidates, reply = yield from read_waiters(request.name)
-    if not candidates:
+    leader, reply = yield from find_waiter(request.name)
+    if leader.record is None:
         raise EtcdError(Status.NOT_FOUND, "election: no leader")
     response = messages.LeaderResponse()
-    fill_key_value(response.kv, candidates[0])
+    fill_key_value(response.kv, leader.record)
     return with_header(response, reply)
 
 
@@ -113,16 +113,16 @@ class Observer:
             self._call.exchange.on_close = self._client.run(procedure, lambda _: self.poll(), self._on_error).cancel
 
     def _find_leader(self) -> Procedure:
-        candidates, reply = yield from read_waiters(self._election_name)
+        leader, reply = yield from find_waiter(self._election_name)
         self._observed_revision = reply[REPLY_REVISION]
-        if candidates:
-            self._leader_key = key_bytes(candidates[0][KEY])
-            self._send_leader(candidates[0], reply, self._observed_revision)
+        if leader.record is not None:
+            self._leader_key = key_bytes(leader.record[KEY])
+            self._send_leader(leader.record, reply, self._observed_revision)
         else:
             yield from await_key_change(self._election_name + b"/", self._observed_revision)
 
     def _watch_leader_key(self, key: bytes) -> Procedure:
-        """Send the leader's next proclamations. The queue may be long, so it is reread only on a leader change."""
+        """Send the leader's next proclamations, until its key is deleted."""
         reply = yield from await_key_change(key, self._observed_revision)
         if reply is None:
             self._leader_key = None
@@ -150,6 +150,6 @@ class Observer:
         if error.status in NON_RETRYABLE_STATUSES:
             self._call.finish(status=error.status, text=error.text)
             return
-        # A queue that exceeds the memory limit is unlikely to shrink soon.
+        # A queue that exceeds the size limit is unlikely to shrink soon.
         pause_s = LONG_POLL_TIMEOUT_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_DELAY_S
         asyncio.get_running_loop().call_later(pause_s, self.poll)

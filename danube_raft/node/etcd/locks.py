@@ -4,6 +4,9 @@ Each waiter is a key NAME/LEASE, with the lease ID in hexadecimal, and the oldes
 clients use the same layout, so the Lock and Election services interoperate with the Go client's recipes.
 `danube-raft lock` uses different keys: never use the same name with both.
 
+A waiter never reads the whole queue. The node finds its predecessor in an index, and the waiter waits for that key to
+change. A handover therefore wakes one waiter, and its cost does not depend on the length of the queue.
+
 Calls with the same lease share a queue position, even if they arrive at different nodes, and each call writes the key.
 A failed call deletes the key only if it created the key and no other call has written it since, because another call
 may otherwise hold the lock through it.
@@ -12,20 +15,20 @@ may otherwise hold the lock through it.
 from __future__ import annotations
 
 from collections.abc import Generator
-from operator import itemgetter
 from typing import Any, NamedTuple
 
-from danube_raft.errors import Compacted
+from danube_raft.errors import Compacted, RequestTooLarge
 from danube_raft.grpc.call import Status
+from danube_raft.kv.results import TOO_MANY_LOCK_KEYS
 from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.lease import new_lease
-from danube_raft.node.etcd.pages import PageBudget
 from danube_raft.node.etcd.records import EtcdError, server_error, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
-from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp, RangeOp
-from danube_raft.wire.records import CREATE_REVISION, KEY, WireRecord
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, WireReply
+from danube_raft.wire.key_operations import DeleteOp, PutOp
+from danube_raft.wire.lease_operations import LockWaiterOp, LockWaiterResult
+from danube_raft.wire.records import CREATE_REVISION, WireRecord
 from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
 from danube_raft.wire.watch_operations import WatchPollOp
 
@@ -52,20 +55,17 @@ def waiter_key(name: bytes, lease: int) -> bytes:
     return b"%b/%x" % (name, lease)
 
 
-def read_waiters(name: bytes) -> Generator[NodeRequest, WireReply, tuple[list[WireRecord], WireReply]]:
-    """Return the waiters in queue order, and a reply whose header has the revision at which they were read."""
-    waiters: list[WireRecord] = []
-    page_token = None
-    with PageBudget() as page_budget:
-        while True:
-            range_op = RangeOp(prefix=name + b"/", token=page_token)
-            reply = yield NodeRequest(range_op, LINEARIZABLE if page_token is None else STALE)
-            page = range_op.read_result(reply[REPLY_RESULT:])
-            waiters += page.records
-            page_token = page.token
-            if page_token is None:
-                return sorted(waiters, key=itemgetter(CREATE_REVISION)), (*reply[:REPLY_REVISION], page.revision)
-            page_budget.charge(page.records)
+def find_waiter(
+    name: bytes, key: bytes | None = None
+) -> Generator[NodeRequest, WireReply, tuple[LockWaiterResult, WireReply]]:
+    """Return the waiter with this key, or by default the first waiter, and the reply of that linearizable read."""
+    try:
+        reply = yield NodeRequest(LockWaiterOp(prefix=name + b"/", key=key), LINEARIZABLE)
+    except EtcdError as error:
+        if (error.code, error.details) == (RequestTooLarge.code, TOO_MANY_LOCK_KEYS):
+            raise server_error(Status.RESOURCE_EXHAUSTED, "request is too large") from None
+        raise
+    return LockWaiterOp.read_result(reply[REPLY_RESULT:]), reply
 
 
 def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRequest, WireReply, QueueHead]:
@@ -95,22 +95,12 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
 
 def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireReply, tuple[WireRecord, WireReply]]:
     while True:
-        queue, reply = yield from read_waiters(name)
-        keys = [key_bytes(record[KEY]) for record in queue]
-        if key not in keys:
+        waiter, reply = yield from find_waiter(name, key)
+        if waiter.record is None:
             raise server_error(Status.NOT_FOUND, "requested lease not found")
-        queue_position = keys.index(key)
-        if not queue_position:
-            return queue[0], reply
-        # Release the queue, because each of many waiters would otherwise hold a full copy while it waits.
-        predecessor, queue, keys = queue[queue_position - 1], [], []
-        while True:
-            yield from await_key_change(key_bytes(predecessor[KEY]), reply[REPLY_REVISION])
-            reply = yield NodeRequest(GetOp(key=predecessor[KEY]))
-            if not _is_same_waiter(GetOp.read_result(reply[REPLY_RESULT:]).record, predecessor):
-                break
-            if GetOp.read_result((yield NodeRequest(GetOp(key=key)))[REPLY_RESULT:]).record is None:
-                break
+        if waiter.predecessor_key is None:
+            return waiter.record, reply
+        yield from await_key_change(key_bytes(waiter.predecessor_key), reply[REPLY_REVISION])
 
 
 def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
@@ -125,11 +115,6 @@ def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, Wir
         if error.code != Compacted.code:
             raise
         return None
-
-
-def _is_same_waiter(record: WireRecord | None, predecessor: WireRecord) -> bool:
-    """Whether a waiter is still queued. If it is, it is still ahead, and the queue need not be reread."""
-    return record is not None and record[CREATE_REVISION] == predecessor[CREATE_REVISION]
 
 
 # ---------------------------------------------------------------- the service

@@ -35,6 +35,7 @@ from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, Wi
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
+from danube_raft.wire.lease_operations import LockWaiterOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 from danube_raft.wire.user_operations import WhoamiOp
@@ -50,7 +51,8 @@ WAIT_UNTIL_CLIENT_DEADLINE = -1
 
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
-_RANGE_OP_NAME = RangeOp.declaration.name
+_CANCELLABLE_READ_OP_NAMES = (RangeOp.declaration.name, LockWaiterOp.declaration.name)
+"""The reads that fail once the client is gone."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -175,7 +177,7 @@ class Execution:
     def cancel(self) -> None:
         """Handle the loss of the client.
 
-        The procedure runs to completion, but its waits and page reads fail immediately.
+        The procedure runs to completion, but its waits and its reads of pages and lock queues fail immediately.
         """
         self._is_cancelled = True
         if self._last_op_name == _WATCH_POLL_OP_NAME:
@@ -183,8 +185,8 @@ class Execution:
 
     def step(self, reply: WireReply | None) -> None:
         """Resume the procedure with a reply, or start it if `reply` is None."""
-        if self._is_cancelled and self._last_op_name == _RANGE_OP_NAME:
-            # Drop the page. Otherwise the procedure could acquire a lock for a client that is gone.
+        if self._is_cancelled and self._last_op_name in _CANCELLABLE_READ_OP_NAMES:
+            # Drop the result. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = CONNECTION_LOST_REPLY
         last_request, self._retryable_request = self._retryable_request, None
         if (
@@ -231,7 +233,7 @@ class Execution:
         link = self._client.link
         request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
         self._last_op_name, self._request_id = op_name, request_id
-        if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, _RANGE_OP_NAME):
+        if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):
             link.abandon(request_id)
 
 

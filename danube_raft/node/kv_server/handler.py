@@ -137,7 +137,12 @@ class KvServer(Handler):
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
-        query_handlers = {**UserQueries(replica, self.access).handlers, "quota": quota_service.read_quota}
+        lock_service = LockService(replica, self.writes, read_queue)
+        query_handlers = {
+            **UserQueries(replica, self.access).handlers,
+            "quota": quota_service.read_quota,
+            "lock_waiter": lock_service.find_waiter,
+        }
         self.reads = ReadService(replica, read_queue, query_handlers)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
@@ -156,7 +161,7 @@ class KvServer(Handler):
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
-            LockService(replica, self.writes, read_queue),
+            lock_service,
             self.reads,
             self.snapshots,
             self.watches,

@@ -3,19 +3,20 @@
 A request is first applied like any other write, which adds its key to the lock's queue (`kv/locks.py`). After that it
 only observes the state and never writes again, because the client may have given up and deleted the key.
 
-Thousands of requests may be waiting, in queues of up to a thousand waiters. Each queue is therefore read at most once
-per revision, and a waiting request is re-evaluated only when its own key or its predecessor's key changes.
+Thousands of requests may be waiting. A waiting request is therefore re-evaluated only when its own key or its
+predecessor's key changes, and finds its position in an index (`kv/lock_index.py`). The etcd port does its own waiting,
+and reads the same index with `lock_waiter`.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Sequence
 from functools import partial
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
-from danube_raft.kv.locks import MAX_LOCK_LIST_WORK_UNITS, list_held_locks, read_queue, waiter_key, waiter_sort_key
-from danube_raft.kv.record import Record, wire_bytes
+from danube_raft.kv.lock_index import LockIndex
+from danube_raft.kv.locks import MAX_LOCK_LIST_WORK_UNITS, list_held_locks, waiter_key
+from danube_raft.kv.record import wire_bytes
+from danube_raft.kv.reserved import client_view
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -23,13 +24,23 @@ from danube_raft.node.kv_server.service import Quota, Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.lease_operations import LockListOp, LockListResult, LockOp, LockResult
+from danube_raft.wire.lease_operations import (
+    LockListOp,
+    LockListResult,
+    LockOp,
+    LockResult,
+    LockWaiterOp,
+    LockWaiterResult,
+)
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from danube_raft.wire.records import KEY
+from danube_raft.wire.records import CREATE_REVISION
+
+INDEX_SWEEP_INTERVAL_MS = 2 * MAX_REQUEST_DURATION_MS
+"""A queue that no request has read for this long leaves the index. Waiters read their queue more often."""
 
 
 class LockService(Service):
-    """Serves `lock` and `lock_list`."""
+    """Serves `lock`, `lock_waiter` and `lock_list`."""
 
     def __init__(self, replica: Replica, write_service: WriteService, read_queue: ReadQueue) -> None:
         self.operations = {
@@ -43,9 +54,28 @@ class LockService(Service):
             Quota(replica.config, "{} lock requests are already pending; retry shortly")
         )
         """Waiting requests, each with its fencing token."""
-        self._cached_lock_queues: dict[str, Sequence[Record]] = {}
-        """Cache of the queues at revision `_cached_revision`, by lock name."""
-        self._cached_revision = 0
+        self._index = LockIndex()
+        self._next_index_sweep_at = 0
+
+    def find_waiter(self, request: ClientRequest) -> tuple[LockWaiterResult, int]:
+        """Return the result of `lock_waiter`, and the number of keys visited. Raises RequestTooLarge."""
+        op, history = request.parse(LockWaiterOp), self._replica.machine.history
+        sorted_key_count = self._index.sorted_key_count
+        queue = self._index.read_etcd_queue(history, op.prefix)
+        work_units = self._index.sorted_key_count - sorted_key_count
+        self._keep_index_current()
+        queue_position = 0 if op.key is None else queue.find_position(op.key)
+        if queue_position is None or not queue:
+            return LockWaiterResult(None, None), work_units
+        record = client_view(history, history.records[queue[queue_position]])
+        self._read_queue.spend_budget(0, wire_bytes(record))
+        return LockWaiterResult(record, queue[queue_position - 1] if queue_position else None), work_units
+
+    def _keep_index_current(self) -> None:
+        """Schedule `tick` after each applied entry, and for the next sweep, if any queue is indexed."""
+        if self._index:
+            self.subscribe_to_applied_entries()
+            self.wake(self._next_index_sweep_at)
 
     def _list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
@@ -75,14 +105,15 @@ class LockService(Service):
     def _respond_or_wait(self, fencing_token: int, request: ClientRequest, can_wait: bool = True) -> None:
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         op = request.parse(LockOp)
-        name, lease = op.name, op.lease
+        history, key = self._replica.machine.history, waiter_key(op.name, op.lease)
         try:
-            waiters, key = self._read_lock_queue(name), waiter_key(name, lease)
-            queue_position = bisect_left(waiters, (fencing_token, key), key=waiter_sort_key)
-            if queue_position == len(waiters) or waiter_sort_key(waiters[queue_position]) != (fencing_token, key):
-                raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
+            queue = self._index.read_native_queue(history, op.name)
+            self._keep_index_current()
+            queue_position = queue.find_position(key)
+            if queue_position is None or history.records[key][CREATE_REVISION] != fencing_token:
+                raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", op.lease)
             if queue_position and can_wait:
-                self._wait_for_key_change(fencing_token, request, (key, waiters[queue_position - 1][KEY]))
+                self._wait_for_key_change(fencing_token, request, (key, queue[queue_position - 1]))
             else:
                 self._replica.respond(request, LockResult(fencing_token, queue_position))
         except Overloaded as error:
@@ -90,15 +121,6 @@ class LockService(Service):
             self._replica.reject(request, Uncertain(error.message))
         except Rejected as error:
             self._replica.reject(request, error)
-
-    def _read_lock_queue(self, name: str) -> Sequence[Record]:
-        mvcc_history = self._replica.machine.history
-        if self._cached_revision != mvcc_history.revision:
-            self._cached_lock_queues.clear()
-            self._cached_revision = mvcc_history.revision
-        if name not in self._cached_lock_queues:
-            self._cached_lock_queues[name] = read_queue(mvcc_history, name)
-        return self._cached_lock_queues[name]
 
     def _wait_for_key_change(self, fencing_token: int, request: ClientRequest, keys: Prefixes) -> None:
         self._waiting_requests.wait(fencing_token, request, keys, self._replica.machine.revision)
@@ -118,7 +140,7 @@ class LockService(Service):
                 )
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        self._cached_lock_queues.clear()
+        self._index.clear()
         self.wake()
 
     def tick(self, now: int) -> None:
@@ -127,5 +149,10 @@ class LockService(Service):
             self._respond_or_wait(fencing_token, request)
         for fencing_token, request in self._waiting_requests.pop_overdue(now):
             self._respond_or_wait(fencing_token, request, can_wait=False)
+        self._index.follow(self._replica.machine.history)
+        if now >= self._next_index_sweep_at:
+            self._index.drop_unused()
+            self._next_index_sweep_at = now + INDEX_SWEEP_INTERVAL_MS
         self.subscribe_to_applied_entries(len(self._waiting_requests) > 0)
+        self._keep_index_current()
         self.wake(self._waiting_requests.deadline)

@@ -237,6 +237,18 @@ class Quota:
         count, size = usage_by_owner.get(request.owner, (0, 0))
         usage_by_owner[request.owner] = (count + 1, size + request.size)
 
+    def release(self, request: ClientRequest) -> None:
+        """Account for a request that has passed `check` and left its queue.
+
+        With several queues the owners are recounted, because requests move between the queues without a check.
+        """
+        if self._usage_by_owner is None or len(self.queues) > 1:
+            self._usage_by_owner = None
+            return
+        count, size = self._usage_by_owner.pop(request.owner)
+        if count > 1:
+            self._usage_by_owner[request.owner] = (count - 1, size - request.size)
+
     def invalidate_owner_usage(self) -> None:
         """Invalidate the per-owner counts after requests have left a queue."""
         self._usage_by_owner = None
@@ -289,7 +301,7 @@ class PendingRequests(Generic[K]):
         key, request = self._requests.pop(ticket)
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self._quota.invalidate_owner_usage()
+        self._quota.release(request)
         return key, request
 
     def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:

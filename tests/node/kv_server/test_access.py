@@ -50,7 +50,7 @@ REQUIRED_LEVEL = {
     ),
     **dict.fromkeys(
         ("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_range", "watch_poll",
-         "lock_list"),
+         "lock_waiter", "lock_list"),
         READER,
     ),
     **dict.fromkeys(

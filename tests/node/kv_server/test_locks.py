@@ -1,10 +1,13 @@
 """A lock request waits on the node until it holds the lock, and never acquires it for a client that has given up."""
 
 import pytest
+from line_counter import count_executed_lines
 from stepped_node import CLUSTER_ID, SteppedNode
 
+from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
+from danube_raft.node.kv_server.locks import INDEX_SWEEP_INTERVAL_MS, LockService
 from danube_raft.node.kv_server.service import Quota
 
 LOCK_NAME = "/locks/a"
@@ -105,3 +108,67 @@ def test_lock_request_over_quota_after_its_key_is_written_fails_as_uncertain(nod
     monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
     assert node.call("lock", LOCK_NAME, 2, 10_000)[0] == Uncertain.code
     assert fencing_token(node, 2)
+
+
+@pytest.mark.parametrize("waiting_max_commands", [10_000, 2_000])
+def test_handover_costs_the_same_with_1000_clients_as_with_10(waiting_max_commands):
+    """With the lower limit, the waiters exceed one client's share, so the quota counts them by owner."""
+
+    def count_lines_of_handovers(client_count):
+        node = SteppedNode(Config(waiting_max_commands=waiting_max_commands))
+        envelopes = {lease: (b"client %d" % lease, b"") for lease in range(1_000, 1_000 + client_count)}
+        for _ in range(max(envelopes)):
+            node.call("lease_grant", 60_000)
+        requests = {
+            lease: node.send("lock", LOCK_NAME, lease, 10_000, envelope=envelopes[lease]) for lease in envelopes
+        }
+        node.settle()
+
+        def hand_over():
+            for lease in range(1_000, 1_005):
+                assert node.pop_replies(requests[lease + 1], envelopes[lease + 1]) == []
+                (reply,) = node.pop_replies(requests[lease], envelopes[lease])
+                assert reply[7:] == (fencing_token(node, lease), 0)
+                node.call("delete", f"{LOCK_NAME}/{lease}")
+                node.send("lock", LOCK_NAME, lease, 10_000, envelope=envelopes[lease])
+                node.settle()
+
+        return count_executed_lines(hand_over)
+
+    assert count_lines_of_handovers(1_000) < 1.2 * count_lines_of_handovers(10)
+
+
+def test_request_that_stops_waiting_frees_its_share_of_quota():
+    node = SteppedNode(Config(waiting_max_commands=8))
+    for _ in range(5):
+        node.call("lease_grant", 60_000)
+
+    def lock(lease):
+        request = node.send("lock", LOCK_NAME, lease, 10_000)
+        node.settle()
+        response = take_response(node, request)
+        return "waiting" if response is None else response[0]
+
+    assert [lock(lease) for lease in (1, 2, 3, 4)] == [0, "waiting", "waiting", Uncertain.code]
+    node.call("delete", f"{LOCK_NAME}/1")
+    assert [lock(lease) for lease in (4, 5)] == ["waiting", Uncertain.code]
+
+
+def test_lock_waiter_reveals_no_key_outside_its_prefix(node):
+    """The request needs permission only on the prefix."""
+    node.call("put", "/secret", b"")
+    assert node.call("lock_waiter", LOCK_NAME + "/", "/secret")[2:] == (None, None)
+
+
+def test_index_survives_compaction_and_drops_unused_queue():
+    node = SteppedNode()
+    (index,) = [service._index for service in node.kv.replica.timers if isinstance(service, LockService)]
+    for number in range(30):
+        node.call("put", f"/q/{number}", b"")
+    assert node.call("lock_waiter", "/q/", "/q/10")[3] == "/q/9"
+    node.call("delete", "/q/9")
+    node.call("compact", node.machine.revision)
+    assert node.call("lock_waiter", "/q/", "/q/10")[3] == "/q/8"
+    assert (len(index), index.sorted_key_count) == (1, 30)
+    node.advance(2 * INDEX_SWEEP_INTERVAL_MS)
+    assert len(index) == 0

@@ -173,6 +173,16 @@ def event_revisions(node, number):
     return [record[3] for frame in frames for _, record, _ in frame[3]]
 
 
+def test_lock_queue_is_read_from_new_state_after_install(tmp_path):
+    node = SteppedKv(tmp_path)
+    node.serve()
+    node.commit(*[put(index, f"/q/{index}") for index in range(1, 31)])
+    node.send_and_run("lock_waiter", 1, "/q/", "/q/10", consistency="stale")
+    install(node, plant_leader_snapshot(tmp_path, *[put(index, f"/q/{50 - index}") for index in range(1, 45)]))
+    node.send_and_run("lock_waiter", 2, "/q/", "/q/10", consistency="stale")
+    assert [node.replies(request_id)[0][3] for request_id in (1, 2)] == ["/q/9", "/q/11"]
+
+
 def test_watches_resume_without_gap_after_install(tmp_path):
     """The watches get every event once, as if the entries had been applied one by one."""
     node = serving_follower(tmp_path)

@@ -1,0 +1,90 @@
+"""The index of lock queues equals a sorted read of the keys, and its memory is bounded."""
+
+import random
+import re
+
+import pytest
+from kv_driver import Driver
+
+from danube_raft.kv import lock_index
+from danube_raft.kv.lock_index import LockIndex
+from danube_raft.wire.byte_key import ByteKey, has_prefix, key_bytes
+from danube_raft.wire.records import CREATE_REVISION
+
+NAMES = ("/a", "/a/1", "/ab", "/é")
+PREFIXES = (*[name + "/" for name in NAMES], "/", ByteKey(b"/\xff/"))
+SUFFIXES = (*[b"%d" % number for number in range(12)], b"1f", b"", b"\xff", "٣".encode())
+
+
+def read_sorted_keys(history, prefix):
+    keys = [key for key in history.records if has_prefix(key, prefix)]
+    return sorted(keys, key=lambda key: (history.records[key][CREATE_REVISION], key_bytes(key)))
+
+
+def change_store(store, rng):
+    keys = sorted({key_bytes(rng.choice(PREFIXES)) + rng.choice(SUFFIXES) for _ in range(4)})
+    choice = rng.random()
+    if choice < 0.4:
+        store.execute("put", rng.choice(keys), b"")
+    elif choice < 0.6:
+        store.execute("txn", (), tuple(("put", key, b"") for key in keys))
+    elif choice < 0.93:
+        store.execute("delete", rng.choice(keys))
+    elif choice < 0.96:
+        store.execute("delete_prefix", key_bytes(rng.choice(PREFIXES)))
+    else:
+        store.execute("compact", store.machine.revision)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_indexed_queue_equals_sorted_read(monkeypatch, seed):
+    rng = random.Random(seed)
+    monkeypatch.setattr(lock_index, "MAX_UNINDEXED_KEYS", rng.choice((0, 3)))
+    monkeypatch.setattr(lock_index, "MAX_INDEX_SIZE", rng.choice((40, 10_000)))
+    monkeypatch.setattr(lock_index, "MAX_FOLLOW_WORK_UNITS", rng.choice((12, 10_000)))
+    store, index = Driver(), LockIndex()
+    history, reused_count = store.machine.history, 0
+    for _ in range(300):
+        for _ in range(rng.randrange(4)):
+            change_store(store, rng)
+        if rng.random() < 0.03:
+            index.drop_unused()
+        sorted_key_count = index.sorted_key_count
+        if rng.random() < 0.5:
+            prefix = rng.choice(PREFIXES)
+            queue, expected = index.read_etcd_queue(history, prefix), read_sorted_keys(history, prefix)
+        else:
+            name = rng.choice(NAMES)
+            queue, pattern = index.read_native_queue(history, name), name.encode() + rb"/[0-9]+"
+            expected = [key for key in read_sorted_keys(history, name) if re.fullmatch(pattern, key_bytes(key))]
+        assert [queue[position] for position in range(len(queue))] == expected
+        assert {key: queue.find_position(key) for key in history.records} == dict.fromkeys(history.records) | {
+            key: position for position, key in enumerate(expected)
+        }
+        reused_count += bool(expected) and index.sorted_key_count == sorted_key_count
+    assert reused_count > 10
+
+
+def put_waiters(store, prefix, numbers):
+    for number in numbers:
+        store.execute("put", f"{prefix}{number}", b"")
+
+
+def test_longest_queue_is_dropped_when_index_outgrows_limit(monkeypatch):
+    monkeypatch.setattr(lock_index, "MAX_INDEX_SIZE", 100)
+    store, index = Driver(), LockIndex()
+    history = store.machine.history
+    for prefix in ("/a/", "/b/"):
+        put_waiters(store, prefix, range(20))
+        index.read_etcd_queue(history, prefix)
+    assert len(index) == 2
+    put_waiters(store, "/b/", range(20, 60))
+    index.read_etcd_queue(history, "/a/")
+    assert (len(index), index.sorted_key_count) == (1, 40)
+
+
+def test_short_queue_is_not_indexed():
+    store, index = Driver(), LockIndex()
+    put_waiters(store, "/a/", range(lock_index.MAX_UNINDEXED_KEYS))
+    assert len(index.read_etcd_queue(store.machine.history, "/a/")) == lock_index.MAX_UNINDEXED_KEYS
+    assert len(index) == 0
