@@ -26,7 +26,7 @@ Invariant 2 (reads): a read index is at least every index that any node had comm
 A read index may thus be uncommitted. If the leader fails, the log may never reach it, so a kv-server requests a new
 read index from the next leader. Nodes of 0.3.0 would keep waiting, so offers start at feature level 4.
 
-`tests/model/commit_offer.pml` checks both invariants exhaustively.
+`tests/model/commit_offer.pml` checks both invariants exhaustively, within small bounds.
 """
 
 from __future__ import annotations

@@ -10,8 +10,10 @@ requests, so larger batches are faster.
   request, nothing waits.
 - The wait grows with the number of clients and with the CPU contention, up to `max_wait_s`.
 - Larger batches shorten only the time that writes spend in queues, not the network round trip or the fsync. The *base
-  latency* is the lowest recent latency of a write. The wait is limited to the latency in excess of twice the base, so
-  nothing waits on a network whose round trip dominates.
+  latency* is the lowest latency of a write. The wait is limited to the latency in excess of twice the base, so nothing
+  waits on a network whose round trip dominates.
+- The leader or the network can change, so the base is measured again in each term and with each write that is alone in
+  flight. It does not expire otherwise, because under sustained load every sample includes queueing.
 - The wait is measured from the last batch, so the first request after an idle period is sent immediately.
 """
 
@@ -28,8 +30,6 @@ WAIT_PER_CLIENT_S: Final = 0.004
 CLIENT_FRACTION_TO_WAIT_FOR: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
 CPU_SAMPLE_INTERVAL_S: Final = 0.1
-BASE_LATENCY_LIFETIME_S: Final = 60.0
-"""The base latency is measured again after this time, because the leader or the network may have changed."""
 LATENCY_SAMPLE_WEIGHT: Final = 0.125
 """The weight of a new sample in the average latency, as in TCP's smoothed round-trip time (RFC 6298)."""
 
@@ -52,12 +52,12 @@ class BatchWindow:
         self._last_cpu_times = cpu_times()
         self._next_measurement_at = 0.0
         self._average_latency_s = self._base_latency_s = 0.0
-        self._base_latency_expires_at = -math.inf
+        self._base_latency_term = -1
 
-    def record_write_latency(self, latency_s: float, now: float) -> None:
+    def record_write_latency(self, latency_s: float, term: int, was_alone: bool = False) -> None:
         """Record the time from sending a batch to the response to one of its writes."""
-        if latency_s <= self._base_latency_s or now >= self._base_latency_expires_at:
-            self._base_latency_s, self._base_latency_expires_at = latency_s, now + BASE_LATENCY_LIFETIME_S
+        if latency_s < self._base_latency_s or was_alone or term != self._base_latency_term:
+            self._base_latency_s, self._base_latency_term = latency_s, term
         self._average_latency_s += LATENCY_SAMPLE_WEIGHT * (latency_s - self._average_latency_s)
 
     def record_in_flight(self, in_flight_count: int) -> None:

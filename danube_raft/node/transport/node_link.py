@@ -261,12 +261,13 @@ class NodeLink:
         """Report the latency of a write that is sent now to the batch window, if the write succeeds."""
         callback, reply_deadline, user = self._pending_requests[request_id]
         sent_at = monotonic()
+        is_alone = len(self._pending_requests) - self._long_poll_count == 1
 
         def on_reply(reply: WireReply) -> None:
             self._is_timing_write = False
             if reply[REPLY_STATUS] == STATUS_OK:
-                now = monotonic()
-                self._batch_window.record_write_latency(now - sent_at, now)
+                was_alone = is_alone and len(self._pending_requests) == self._long_poll_count
+                self._batch_window.record_write_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
             callback(reply)
 
         self._is_timing_write = True

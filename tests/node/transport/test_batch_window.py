@@ -23,7 +23,7 @@ def contended_cpu_times(percent):
 def window_with_latencies(max_s, percent, base_s, typical_s):
     window = BatchWindow(max_s, contended_cpu_times(percent))
     for latency_s in (base_s, *[typical_s] * 100):
-        window.record_write_latency(latency_s, 5.0)
+        window.record_write_latency(latency_s, 1)
     return window
 
 
@@ -57,20 +57,23 @@ def test_batch_waits_only_for_latency_beyond_twice_the_base(base_s, typical_s, w
     assert bool(window.target_size) == bool(wait_s)
 
 
-def test_base_latency_follows_network_that_became_slower():
+@pytest.mark.parametrize(
+    ("term", "was_alone", "does_wait"),
+    [(1, False, True), (2, False, False), (1, True, False)],
+    ids=["sustained load", "new leader", "slower network"],
+)
+def test_base_latency_rises_only_with_new_term_or_lone_write(term, was_alone, does_wait):
     window = window_after_batch(90, 300, typical_s=0.06)
-    assert window.target_size
-    now = 5.0 + batch_window.BASE_LATENCY_LIFETIME_S
-    window.record_write_latency(0.06, now)
+    window.record_write_latency(0.06, term, was_alone)
     window.record_in_flight(300)
-    window.record_batch(300, now)
-    assert window.target_size == 0
+    window.record_batch(300, 3_600.0)
+    assert bool(window.target_size) == does_wait
 
 
 def test_missing_cpu_statistics_mean_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
-    window.record_write_latency(0.002, 5.0)
-    window.record_write_latency(1.0, 5.0)
+    window.record_write_latency(0.002, 1)
+    window.record_write_latency(1.0, 1)
     window.record_in_flight(30)
     window.record_batch(30, 5.0)
     assert window.target_size == 0
@@ -151,7 +154,7 @@ async def test_read_is_not_held_and_keeps_its_order(node):
 async def test_one_successful_write_of_a_batch_is_timed(node, monkeypatch, status, sample_count):
     samples = []
     with node:
-        monkeypatch.setattr(BatchWindow, "record_write_latency", lambda _, latency_s, __: samples.append(latency_s))
+        monkeypatch.setattr(BatchWindow, "record_write_latency", lambda _, latency_s, *__: samples.append(latency_s))
         node.status = status
         await node.send_together(*["put"] * 10)
     assert len(samples) == sample_count
