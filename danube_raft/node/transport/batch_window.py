@@ -1,4 +1,4 @@
-"""Group commit for the etcd process: writes wait for each other only while a shortage of CPU dominates their latency.
+"""Group commit for the etcd process: writes wait for each other only on a fast network, while the host is short of CPU.
 
 However small it is, each batch costs about a dozen event-loop iterations across the cluster. With idle CPUs, small
 batches are fastest because they keep all processes busy. On an overloaded host that overhead takes CPU time from the
@@ -10,8 +10,8 @@ requests, so larger batches are faster.
   request, nothing waits.
 - The wait grows with the number of clients and with the CPU contention, up to `max_wait_s`.
 - Larger batches shorten only the time that writes spend in queues, not the network round trip or the fsync. The *base
-  latency* is the lowest latency of a write. The wait is limited to the latency in excess of twice the base, so nothing
-  waits on a network whose round trip dominates.
+  latency* is the lowest latency of a write. Above `MAX_BASE_LATENCY_S` nothing waits, because the clients in flight
+  return only after a round trip, and the wait would add to it.
 - The leader or the network can change, so the base is measured again in each term and with each write that is alone in
   flight. It does not expire otherwise, because under sustained load every sample includes queueing.
 - The wait is measured from the last batch, so the first request after an idle period is sent immediately.
@@ -30,8 +30,7 @@ WAIT_PER_CLIENT_S: Final = 0.004
 CLIENT_FRACTION_TO_WAIT_FOR: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
 CPU_SAMPLE_INTERVAL_S: Final = 0.1
-LATENCY_SAMPLE_WEIGHT: Final = 0.125
-"""The weight of a new sample in the average latency, as in TCP's smoothed round-trip time (RFC 6298)."""
+MAX_BASE_LATENCY_S: Final = 0.02
 
 CpuTimes = Callable[[], tuple[int, int]]
 """Returns this thread's CPU time and its run-queue wait time."""
@@ -51,14 +50,13 @@ class BatchWindow:
         self._cpu_contention = 0.0
         self._last_cpu_times = cpu_times()
         self._next_measurement_at = 0.0
-        self._average_latency_s = self._base_latency_s = 0.0
+        self._base_latency_s = 0.0
         self._base_latency_term = -1
 
     def record_write_latency(self, latency_s: float, term: int, was_alone: bool = False) -> None:
         """Record the time from sending a batch to the response to one of its writes."""
         if latency_s < self._base_latency_s or was_alone or term != self._base_latency_term:
             self._base_latency_s, self._base_latency_term = latency_s, term
-        self._average_latency_s += LATENCY_SAMPLE_WEIGHT * (latency_s - self._average_latency_s)
 
     def record_in_flight(self, in_flight_count: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
@@ -68,10 +66,9 @@ class BatchWindow:
         """Record that a batch of `batch_size` requests was sent, and open the window for the next batch."""
         client_count, self._client_count = min(self._client_count, 2 * batch_size - 1), 0
         wait_s = 0.0
-        if client_count > 1:
+        if client_count > 1 and self._base_latency_s <= MAX_BASE_LATENCY_S:
             wait_s = min(
                 self._max_wait_s,
-                self._average_latency_s - 2 * self._base_latency_s,
                 WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD),
             )
         self.target_size = math.ceil(CLIENT_FRACTION_TO_WAIT_FOR * client_count) if wait_s > 0 else 0

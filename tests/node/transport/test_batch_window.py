@@ -22,7 +22,7 @@ def contended_cpu_times(percent):
 
 def window_with_latencies(max_s, percent, base_s, typical_s):
     window = BatchWindow(max_s, contended_cpu_times(percent))
-    for latency_s in (base_s, *[typical_s] * 100):
+    for latency_s in (base_s, typical_s):
         window.record_write_latency(latency_s, 1)
     return window
 
@@ -50,11 +50,9 @@ def test_batch_wait_grows_with_client_count_and_cpu_contention():
     assert [window.target_size for window in windows] == [2, 18, 18, 1_800]
 
 
-@pytest.mark.parametrize(("base_s", "typical_s", "wait_s"), [(0.06, 0.11, 0), (0.06, 0.13, 0.01), (0.002, 0.03, 0.026)])
-def test_batch_waits_only_for_latency_beyond_twice_the_base(base_s, typical_s, wait_s):
-    window = window_after_batch(90, 300, base_s=base_s, typical_s=typical_s)
-    assert max(0, window.closes_at - 5.0) == pytest.approx(wait_s, abs=1e-6)
-    assert bool(window.target_size) == bool(wait_s)
+@pytest.mark.parametrize(("base_s", "does_wait"), [(0.005, True), (0.06, False)])
+def test_batch_waits_only_on_fast_network(base_s, does_wait):
+    assert bool(window_after_batch(90, 300, base_s=base_s).target_size) == does_wait
 
 
 @pytest.mark.parametrize(
@@ -72,8 +70,6 @@ def test_base_latency_rises_only_with_new_term_or_lone_write(term, was_alone, do
 
 def test_missing_cpu_statistics_mean_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
-    window.record_write_latency(0.002, 1)
-    window.record_write_latency(1.0, 1)
     window.record_in_flight(30)
     window.record_batch(30, 5.0)
     assert window.target_size == 0
