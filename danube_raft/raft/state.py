@@ -282,7 +282,7 @@ class RaftState:
         self.leader_low_space = False
 
     def forget_leader_log(self) -> None:
-        """Discard what is known about the leader's uncommitted entries, because another leader may replace them."""
+        """Discard the verified index and the offer, because another leader may replace uncommitted entries."""
         self.verified_index = self.commit_index
         self.offer_index = 0
 

@@ -160,7 +160,7 @@ class LockWaiterResult(NamedTuple):
 class LockWaiterOp(Operation[LockWaiterResult], name="lock_waiter", kind=READ):
     """Find a waiter in a lock or election of etcd clients, whose queue is all keys with `prefix`, oldest first.
 
-    Result: record of `key` (nil: of the oldest key) or nil if it is not in the queue, key directly ahead of it or nil.
+    Result: record of `key` (nil: of the oldest key) or nil if it is not in the queue, the predecessor's key or nil.
     """
 
     prefix: PrefixArg

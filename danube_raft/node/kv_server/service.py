@@ -190,9 +190,9 @@ per connection."""
 class Quota:
     """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
-    While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore kept only
-    above that level, and callers may skip `check` below it. `overloaded_message` is the error message, with a
-    placeholder for the number of pending requests.
+    While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore built only
+    above that level, and callers that never call `release` may skip `check` below it. `overloaded_message` is the error
+    message, with a placeholder for the number of pending requests.
     """
 
     def __init__(self, config: Config, overloaded_message: str, *queues: RequestQueue) -> None:
