@@ -274,7 +274,8 @@ class ReadService(Service):
         if revision:
             stage = STAGE_WAITING_FOR_REVISION
             error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
-        elif round_id in self._confirmed_read_indexes:
+        elif round_id in self._confirmed_read_indexes and self._replica.role.leader_id:
+            # A confirmed index need not be committed. Without a leader, no other node may be able to apply it either.
             stage = STAGE_APPLY
             error = Timeout("timed out waiting for this node to apply the committed entries; try another node")
         else:

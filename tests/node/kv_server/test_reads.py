@@ -135,6 +135,15 @@ def test_linearizable_read_times_out_if_read_index_is_not_applied(node):
     assert error_code(node, 1) == errors.Timeout.code
 
 
+def test_read_at_uncommitted_index_fails_with_no_leader_after_quorum_loss(node):
+    send_linearizable_reads(node, 1, timeout_ms=100)
+    (read_index,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))
+    node.receive_from_consensus(FOLLOWER._replace(leader_id=0))
+    node.advance(100)
+    assert error_code(node, 1) == errors.NoLeader.code
+
+
 def test_reads_beyond_quota_are_rejected(tmp_path):
     node = SteppedKv(tmp_path, waiting_max_commands=2)
     node.serve()
