@@ -28,8 +28,9 @@ from danube_raft.wire.records import CREATE_REVISION, KEY
 
 MAX_UNINDEXED_KEYS = 16
 """A queue with up to this many keys under its name is sorted for each request."""
-MAX_KEYS_PER_ETCD_LOCK = 100_000
-"""Maximum keys under the name of a lock or election of etcd clients. Other requests wait while a queue is sorted."""
+MAX_KEYS_PER_ETCD_LOCK = 20_000
+"""Maximum keys in a queue of etcd clients, because other requests wait while a queue is sorted. The etcd port reads a
+longer queue in pages."""
 MAX_INDEX_SIZE = 250_000
 """Maximum waiters in all indexed queues, plus `MAX_UNINDEXED_KEYS` per queue. The longest queue is dropped first."""
 MAX_FOLLOW_WORK_UNITS = 10_000
@@ -105,7 +106,7 @@ class LockIndex:
         key_count = history.count(*prefix_range(prefix))
         if key_count > MAX_KEYS_PER_ETCD_LOCK:
             raise RequestTooLarge(
-                f"the lock's name has more than {MAX_KEYS_PER_ETCD_LOCK} keys under it: choose another name",
+                f"the lock's name has more than {MAX_KEYS_PER_ETCD_LOCK} keys under it: read them with range",
                 TOO_MANY_LOCK_KEYS,
             )
         return self._read_queue(history, QueueId(prefix, is_native=False), key_count)

@@ -1,23 +1,34 @@
 """Lock and Election with long queues: the port's procedures against a stepped cluster, without sockets."""
 
+import itertools
 import random
 from collections import deque
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
+from authenticated_kv import AuthenticatedKv
 from line_counter import count_executed_lines
 from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_node import ENVELOPE
+from stepped_kv import put
+from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, locks, messages
-from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.service import Client
+from danube_raft.kv import lock_index
+from danube_raft.node.etcd import election, locks, messages, queue_scan
+from danube_raft.node.etcd.records import EtcdError, translate_error
+from danube_raft.node.etcd.service import Client, NodeRequest
 from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
-from danube_raft.wire.client import REPLY_REQUEST_ID
+from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_REVISION, REPLY_STATUS
+from danube_raft.wire.key_operations import CompactOp, DeleteOp, PutOp
+from danube_raft.wire.records import KEY
+from danube_raft.wire.transactions import PutStep, TxnOp
 
 SETTLE_MS = 10
 NAME = b"job"
+PREFIX = NAME + b"/"
 FIRST_LEASE = 0x1000
 """All lease IDs have four digits, so no key is a prefix of another key."""
 JOIN_METHODS = {
@@ -27,16 +38,23 @@ JOIN_METHODS = {
 LeaderRequest = messages.METHODS["/v3electionpb.Election/Leader"].request
 
 
+@pytest.fixture
+def small_index(monkeypatch):
+    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", 2)
+
+
 class SteppedLink:
     """A `NodeLink` to a stepped node."""
 
     def __init__(self, node):
         self.node = node
+        self.op_names = set()
         self._callbacks = {}
 
     def request(self, user, op, arguments, on_reply, consistency, timeout_ms):
         request_id = self.node.send(op, *arguments, consistency=consistency, timeout_ms=timeout_ms)
         self._callbacks[request_id] = on_reply
+        self.op_names.add(op)
         return request_id
 
     def abandon(self, request_id):
@@ -146,8 +164,10 @@ def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed):
+@pytest.mark.parametrize("max_indexed_keys", [20, 1_000])
+def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed, max_indexed_keys, monkeypatch):
     """Plain keys stand for the Go client's recipes and for locks with nested names. They leave like any waiter."""
+    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", max_indexed_keys)
     rng, contenders = random.Random(seed), Contenders("Lock", 60)
     queue, expected_holders = {}, []
     """By key, in queue order: the lease of a call that has not returned yet, or None."""
@@ -204,13 +224,167 @@ def test_waiters_keep_their_order_across_failover():
     assert contenders.errors == {}
 
 
-def test_name_with_too_many_keys_is_rejected_and_waiter_leaves(monkeypatch):
-    monkeypatch.setattr("danube_raft.kv.lock_index.MAX_KEYS_PER_ETCD_LOCK", 2)
-    contenders = Contenders("Lock", 3)
+# ---------------------------------------------------------------- queues that are too long for the index
+
+
+def send_directly(node):
+    """Return a function that sends a procedure's request to a single node, and returns the reply."""
+
+    def send(request):
+        operation = request.operation
+        node.send(operation.declaration.name, *operation, consistency=request.consistency)
+        node.settle()
+        node.advance(SETTLE_MS)
+        (reply,) = node.replies.pop(ENVELOPE)
+        return reply
+
+    return send
+
+
+def run_search(procedure, send):
+    """Return the record, the predecessor's key and the revision that a search finds."""
+    request = next(procedure)
+    try:
+        while True:
+            reply = send(request)
+            request = procedure.throw(translate_error(reply)) if reply[REPLY_STATUS] else procedure.send(reply)
+    except StopIteration as stop:
+        (record, predecessor_key), reply = stop.value
+        return record, predecessor_key and key_bytes(predecessor_key), reply[REPLY_REVISION]
+
+
+def start_node_with_queue(*keys, page_size=2):
+    node = SteppedNode(Config(page_max_records=page_size))
+    node.advance(1_000)
+    for key in keys:
+        write(node, PutOp(key=key, value=b""))
+    return node
+
+
+def write(node, operation):
+    assert send_directly(node)(NodeRequest(operation))[REPLY_STATUS] == 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_scan_equals_index_on_random_queue(seed, monkeypatch):
+    """Keys that are created in one transaction tie on their create revision. Some keys are not UTF-8."""
+    rng = random.Random(seed)
+    node = start_node_with_queue(NAME, NAME + b"0", page_size=seed + 1)
+    suffixes = (b"", b"1", b"10", b"2", b"a/b", b"z", "é".encode(), "\U0001f600".encode(), b"\x80", b"\xd0", b"\xff")
+    keys = [PREFIX + suffix for suffix in suffixes]
+    predecessors = set()
+    for _ in range(25):
+        for key in (None, *rng.sample(keys, 3)):
+            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", len(keys))
+            indexed_result = run_search(locks.find_waiter(NAME, key), send_directly(node))
+            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", -1)
+            assert run_search(locks.find_waiter(NAME, key), send_directly(node)) == indexed_result
+            predecessors.add(indexed_result[1])
+        steps = [
+            PutStep(key=key, value=rng.randbytes(2)).to_step(locks.PUT_ARGUMENT_COUNT)
+            if rng.random() < 0.65
+            else DeleteOp(key=key).to_step(0)
+            for key in rng.sample(keys, rng.randint(1, 5))
+        ]
+        write(node, TxnOp(compare=(), then=tuple(steps)))
+    assert len(predecessors) > 5
+
+
+@pytest.mark.parametrize("key", [None, PREFIX + b"a"])
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_scan_reads_one_revision_and_restarts_after_compaction(key, is_compacted):
+    """The holder, which is on the last page, leaves after the first page."""
+    node = start_node_with_queue(*(PREFIX + suffix for suffix in (b"z", b"a", b"b", b"c")))
+    send = send_directly(node)
+    result_before = run_search(locks.find_waiter(NAME, key), send)
+
+    def send_after_handover(request):
+        if getattr(request.operation, "token", None) and node.machine.revision == result_before[-1]:
+            write(node, DeleteOp(key=PREFIX + b"z"))
+            if is_compacted:
+                write(node, CompactOp(revision=node.machine.revision))
+        return send(request)
+
+    result = run_search(queue_scan.scan_queue(PREFIX, key), send_after_handover)
+    result_after = run_search(locks.find_waiter(NAME, key), send)
+    assert result_before[:2] != result_after[:2]
+    assert result == (result_after if is_compacted else result_before)
+
+
+def test_scan_fails_if_each_attempt_is_compacted():
+    node = start_node_with_queue(PREFIX + b"a")
+    first_revision = node.machine.revision
+
+    def send_after_compaction(request):
+        if request.operation.revision:
+            write(node, PutOp(key="other", value=b""))
+            write(node, CompactOp(revision=node.machine.revision))
+        return send_directly(node)(request)
+
+    with pytest.raises(EtcdError, match="compacted"):
+        run_search(queue_scan.scan_queue(PREFIX, None), send_after_compaction)
+    assert node.machine.revision == first_revision + 1 + queue_scan.MAX_SCAN_RESTARTS
+
+
+@pytest.mark.usefixtures("small_index")
+@pytest.mark.parametrize("key", [None, PREFIX + b"b"])
+def test_scan_needs_only_read_permission_on_the_queue(tmp_path, key):
+    node = AuthenticatedKv(tmp_path, page_max_records=2)
+    for suffix in "abcd":
+        node.commit(put(node.machine.applied_index + 1, PREFIX.decode() + suffix))
+    request_ids = itertools.count(100)
+
+    def send_as(access_key, request):
+        operation, request_id = request.operation, next(request_ids)
+        node.send_and_run(operation.declaration.name, request_id, *operation, key=access_key, consistency="stale")
+        ((status, *revision_and_result),) = node.replies(request_id)
+        return (1, request_id, status, 1, 1, 1, *revision_and_result)
+
+    send_as_reader = partial(send_as, node.add_user("reader", read=("job/*",)))
+    send_as_outsider = partial(send_as, node.add_user("outsider", read=("job/b",)))
+    record, predecessor_key, _ = run_search(locks.find_waiter(NAME, key), send_as_reader)
+    assert (record[KEY], predecessor_key) == (("job/b", b"job/a") if key else ("job/a", None))
+    for search in (locks.find_waiter(NAME, key), queue_scan.scan_queue(PREFIX, key)):
+        with pytest.raises(EtcdError, match="permission denied"):
+            run_search(search, send_as_outsider)
+
+
+@pytest.mark.usefixtures("small_index")
+@pytest.mark.parametrize("method", JOIN_METHODS)
+def test_leader_and_observe_follow_queue_that_exceeds_index(method):
+    contenders = Contenders(method, 8)
+    leases = contenders.leases[::-1]
+    for lease in leases:
+        contenders.join(lease)
+        contenders.settle()
+    responses = []
+    call = SimpleNamespace(exchange=SimpleNamespace(is_finished=False), send=responses.append)
+    election.Observer(call, Client(contenders.links[0], b""), NAME).poll()
+    keys = [locks.waiter_key(NAME, lease) for lease in leases]
+    for count, lease in enumerate(leases, 1):
+        assert contenders.read_leader() == keys[count - 1]
+        assert [messages.LeaderResponse.FromString(response).kv.key for response in responses] == keys[:count]
+        assert contenders.acquired == list(leases[:count])
+        contenders.leave(lease)
+    assert contenders.read_leader().status == Status.NOT_FOUND
+
+
+@pytest.mark.usefixtures("small_index")
+def test_waiter_rescans_only_after_it_or_its_predecessor_leaves():
+    contenders = Contenders("Campaign", 6)
     for lease in contenders.leases:
         contenders.join(lease)
         contenders.settle()
-    assert contenders.errors == {contenders.leases[2]: Status.RESOURCE_EXHAUSTED}
-    assert contenders.read_leader() == locks.waiter_key(NAME, FIRST_LEASE)
-    contenders.write("put", NAME + b"/other", b"")
-    assert contenders.read_leader().status == Status.RESOURCE_EXHAUSTED
+    holder_key = locks.waiter_key(NAME, FIRST_LEASE)
+    for link in contenders.links:
+        link.op_names.clear()
+    contenders.write("put", holder_key, b"proclaimed")
+    contenders.write("put", holder_key + b"0", b"")
+    contenders.write("delete", holder_key + b"0")
+    contenders.cluster.advance(locks.LONG_POLL_TIMEOUT_MS)
+    contenders.settle()
+    assert set().union(*(link.op_names for link in contenders.links)) == {"get", "watch_poll"}
+    contenders.write("lease_revoke", contenders.leases[-1])
+    contenders.cluster.advance(locks.LONG_POLL_TIMEOUT_MS)
+    contenders.settle()
+    assert (contenders.acquired, contenders.errors) == ([FIRST_LEASE], {contenders.leases[-1]: Status.NOT_FOUND})

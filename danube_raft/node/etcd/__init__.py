@@ -6,6 +6,7 @@
     service.py    the service abstraction and its driver
     kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     auth/         the Auth service, logins, and the credentials of each request
+    queue_scan.py     finds a waiter in a lock queue that is too long for the node's index
     txn.py        transactions
     watches/      the Watch service
     range_stream.py   a range, sent page by page

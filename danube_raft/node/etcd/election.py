@@ -9,13 +9,7 @@ from typing import Any
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import (
-    LONG_POLL_TIMEOUT_MS,
-    PUT_ARGUMENT_COUNT,
-    await_key_change,
-    find_waiter,
-    join_queue,
-)
+from danube_raft.node.etcd.locks import PUT_ARGUMENT_COUNT, await_key_change, find_waiter, join_queue
 from danube_raft.node.etcd.records import (
     NON_RETRYABLE_STATUSES,
     EtcdError,
@@ -150,6 +144,4 @@ class Observer:
         if error.status in NON_RETRYABLE_STATUSES:
             self._call.finish(status=error.status, text=error.text)
             return
-        # A queue that exceeds the size limit is unlikely to shrink soon.
-        pause_s = LONG_POLL_TIMEOUT_MS / 1_000 if error.status == Status.RESOURCE_EXHAUSTED else RETRY_DELAY_S
-        asyncio.get_running_loop().call_later(pause_s, self.poll)
+        asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.poll)

@@ -4,8 +4,9 @@ Each waiter is a key NAME/LEASE, with the lease ID in hexadecimal, and the oldes
 clients use the same layout, so the Lock and Election services interoperate with the Go client's recipes.
 `danube-raft lock` uses different keys: never use the same name with both.
 
-A waiter never reads the whole queue. The node finds its predecessor in an index, and the waiter waits for that key to
-change. A handover therefore wakes one waiter, and its cost does not depend on the length of the queue.
+The node finds a waiter's predecessor in an index, and the waiter waits until that key is deleted. A handover therefore
+wakes one waiter, and its cost does not depend on the length of the queue. Only a queue that is too long for the index
+is read in full (`queue_scan.py`), when a waiter joins and when its predecessor leaves.
 
 Calls with the same lease share a queue position, even if they arrive at different nodes, and each call writes the key.
 A failed call deletes the key only if it created the key and no other call has written it since, because another call
@@ -22,13 +23,14 @@ from danube_raft.grpc.call import Status
 from danube_raft.kv.results import TOO_MANY_LOCK_KEYS
 from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.lease import new_lease
+from danube_raft.node.etcd.queue_scan import WaiterSearch, scan_queue
 from danube_raft.node.etcd.records import EtcdError, server_error, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, WireReply
-from danube_raft.wire.key_operations import DeleteOp, PutOp
-from danube_raft.wire.lease_operations import LockWaiterOp, LockWaiterResult
-from danube_raft.wire.records import CREATE_REVISION, WireRecord
+from danube_raft.wire.client import DELETE_EVENT, LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, WireReply
+from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp
+from danube_raft.wire.lease_operations import LockWaiterOp
+from danube_raft.wire.records import CREATE_REVISION, EVENT_KIND, EVENT_RECORD, KEY, WireRecord
 from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
 from danube_raft.wire.watch_operations import WatchPollOp
 
@@ -55,17 +57,16 @@ def waiter_key(name: bytes, lease: int) -> bytes:
     return b"%b/%x" % (name, lease)
 
 
-def find_waiter(
-    name: bytes, key: bytes | None = None
-) -> Generator[NodeRequest, WireReply, tuple[LockWaiterResult, WireReply]]:
+def find_waiter(name: bytes, key: bytes | None = None) -> WaiterSearch:
     """Return the waiter with this key, or by default the first waiter, and the reply of that linearizable read."""
     try:
         reply = yield NodeRequest(LockWaiterOp(prefix=name + b"/", key=key), LINEARIZABLE)
     except EtcdError as error:
-        if (error.code, error.details) == (RequestTooLarge.code, TOO_MANY_LOCK_KEYS):
-            raise server_error(Status.RESOURCE_EXHAUSTED, "request is too large") from None
-        raise
-    return LockWaiterOp.read_result(reply[REPLY_RESULT:]), reply
+        if (error.code, error.details) != (RequestTooLarge.code, TOO_MANY_LOCK_KEYS):
+            raise
+    else:
+        return LockWaiterOp.read_result(reply[REPLY_RESULT:]), reply
+    return (yield from scan_queue(name + b"/", key))
 
 
 def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRequest, WireReply, QueueHead]:
@@ -100,7 +101,19 @@ def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireRep
             raise server_error(Status.NOT_FOUND, "requested lease not found")
         if waiter.predecessor_key is None:
             return waiter.record, reply
-        yield from await_key_change(key_bytes(waiter.predecessor_key), reply[REPLY_REVISION])
+        yield from _await_departure(key, key_bytes(waiter.predecessor_key), reply[REPLY_REVISION])
+
+
+def _await_departure(key: bytes, predecessor_key: bytes, revision: int) -> Generator[NodeRequest, WireReply, None]:
+    """Wait until a waiter or its predecessor may have left the queue after this revision, without reading the queue."""
+    while (reply := (yield from await_key_change(predecessor_key, revision))) is not None:
+        changes = WatchPollOp.read_result(reply[REPLY_RESULT:])
+        revision = changes.after_revision
+        for event in changes.events:
+            if event[EVENT_KIND] == DELETE_EVENT and key_bytes(event[EVENT_RECORD][KEY]) == predecessor_key:
+                return
+        if GetOp.read_result((yield NodeRequest(GetOp(key=key), LINEARIZABLE))[REPLY_RESULT:]).record is None:
+            return
 
 
 def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
