@@ -111,6 +111,19 @@ class SavedIdentity(NamedTuple):
     """The public key of the node."""
 
 
+def _list_previous_ids(old_identity: SavedIdentity, configuration: Configuration) -> tuple[int, ...]:
+    """Return the previous IDs for the successor of `old_identity`, newest first.
+
+    Every interrupted ID change adds an ID. A full list therefore drops its oldest ID that is not a member, so that the
+    node still names the member that it replaces.
+    """
+    previous_ids = [old_identity.node_id, *old_identity.replaces]
+    if len(previous_ids) > MAX_PREVIOUS_IDS:
+        member_ids = {member.node_id for member in configuration.members}
+        previous_ids.remove(next(node_id for node_id in reversed(previous_ids) if node_id not in member_ids))
+    return tuple(previous_ids)
+
+
 def _is_etcd_dir(path: Path) -> bool:
     """Whether `path` is a data directory of etcd. An unreadable directory counts if it has a default name of etcd."""
     try:
@@ -288,8 +301,8 @@ class DataDir(LockedDir):
         new_identity = SavedIdentity(
             1 + random_below(NODE_ID_LIMIT - 1),
             old_identity.cluster_id,
-            (old_identity.node_id, *old_identity.replaces)[:MAX_PREVIOUS_IDS],
-            renewed_at=(wall_ms, *recent_id_changes),
+            _list_previous_ids(old_identity, configuration),
+            renewed_at=recent_id_changes,
             key=self._generate_key(random_below),
         )
         packed_configuration = pack_configuration(Configuration(configuration.members))
@@ -315,6 +328,9 @@ class DataDir(LockedDir):
             self.read_boot_epoch()
         except Corrupt:
             self._write_json("boot_epoch.json", {"boot_epoch": 0})
+        # Count the change last, because the retry of an interrupted change is not another data loss.
+        new_identity = new_identity._replace(renewed_at=(wall_ms, *recent_id_changes))
+        self._save_identity(new_identity, has_founding_record=True)
         return new_identity
 
     def set_aside(self) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
-from danube_raft.errors import Corrupt, DiskFailed, RaftStateLost
+from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, RaftStateLost
 from danube_raft.storage import set_aside
 from danube_raft.storage.data_dir import ID_CHANGE_WINDOW_MS, MAX_PREVIOUS_IDS, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
@@ -123,10 +123,29 @@ def test_third_id_change_within_an_hour_raises_disk_failed(data_dir):
 
 def test_only_newest_previous_ids_are_retained(data_dir):
     ids = [
-        assign_new_id(data_dir, NOW_MS + count * ID_CHANGE_WINDOW_MS).node_id for count in range(MAX_PREVIOUS_IDS + 2)
+        assign_new_id(data_dir, NOW_MS + count * ID_CHANGE_WINDOW_MS, Configuration((OTHER_MEMBER,))).node_id
+        for count in range(MAX_PREVIOUS_IDS + 2)
     ]
     identity = data_dir.read_identity()
     assert identity.replaces == tuple(reversed(ids[1:-1]))
+
+
+@pytest.mark.parametrize("unwritable_file", ["founding.json", "mark"])
+def test_id_change_succeeds_after_many_failed_attempts(data_dir, unwritable_file):
+    """The attempts count as one data loss, and the node still names the member that it replaces."""
+    (data_dir.path / "mark").unlink()
+    obstacle = data_dir.path / f"{unwritable_file}.tmp"
+    obstacle.mkdir()
+    for _ in range(MAX_PREVIOUS_IDS + 2):
+        with pytest.raises((ConfigInvalid, DiskFailed), match="Is a directory"):
+            assign_new_id(data_dir)
+        with pytest.raises(RaftStateLost):
+            open_log(data_dir)
+    obstacle.rmdir()
+    identity = assign_new_id(data_dir)
+    assert data_dir.read_identity() == identity
+    assert (identity.renewed_at, len(identity.replaces), identity.replaces[-1]) == ((NOW_MS,), MAX_PREVIOUS_IDS, NODE)
+    assert open_log(data_dir).last.index == 40
 
 
 def start(data_dir):
