@@ -349,9 +349,13 @@ class Disk(MemoryLog):
             # On a real full disk, deleting the ballast file frees the space for this write.
             disk_full_generation, self.disk_full_generation = self.disk_full_generation, 0
             self.mark.directory.syncs_take_time = False
-            self.mark.create(
-                durable_mark.initial_slots(durable_mark.DurableMark(node_id=old_node_id, cluster_id=cluster_id))
-            )
+            slots = durable_mark.initial_slots(durable_mark.DurableMark(node_id=old_node_id, cluster_id=cluster_id))
+            try:
+                self.mark.create(slots)
+            except DiskFailed:
+                # The failure was armed before the node stopped. A real node retries, at the latest at its next start.
+                self.mark.close()
+                self.mark.create(slots)
             self.mark.directory.syncs_take_time = True
             self.disk_full_generation = disk_full_generation
             self._unsynced_changes.clear()

@@ -12,6 +12,7 @@ from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.wire import local
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry, HardState
 from tests.simulator.disk import Disk
+from tests.simulator.memory_log import AFTER, BEFORE
 
 OLD_NODE_ID, NEW_NODE_ID, CLUSTER_ID = 7, 8, 4711
 
@@ -61,3 +62,14 @@ def test_data_loss_forces_new_node_id_and_keeps_the_intact_log(loss):
         disk.close()
         assert MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,)) == recovered_log_state
     assert detected_count > 30
+
+
+@pytest.mark.parametrize("failure_timing", [BEFORE, AFTER])
+def test_id_change_retries_a_failed_creation_of_the_mark(failure_timing):
+    disk = disk_after_random_writes(1)
+    _, last_index = disk.log_bounds
+    disk.fail_next_write(failure_timing)
+    disk.mark.delete_file()
+    disk.prepare_for_new_node_id(OLD_NODE_ID, CLUSTER_ID)
+    assert disk.counts["writes_failed"] == 1
+    assert MarkKeeper(disk.mark, disk, 0, NEW_NODE_ID, CLUSTER_ID).open(0, (OLD_NODE_ID,)).last.index == last_index
