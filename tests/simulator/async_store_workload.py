@@ -261,6 +261,14 @@ class AsyncStoreWorkload:
     def is_finished(self):
         return all(application.is_finished for application in self.applications)
 
+    def mirror_revisions(self):
+        """Return the last revision that each application's newest mirror has reported."""
+        return [
+            application.mirror_histories[-1].last_event_revision
+            for application in self.applications
+            if application.mirror_histories
+        ]
+
     def abandon(self):
         """Cancel the applications that are still running, in a separate schedule in which no node responds."""
         schedule = Schedule()

@@ -108,13 +108,14 @@ from tests.simulator.settings import (
 )
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import VirtualTimeModule
+from tests.simulator.watch_backlog import WatchBacklog
 from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_watcher_profile
 from tests.simulator.workload import TTL_MAX_MS, Workload
 
 CLUSTER_ID = 77
 MAX_TIMEOUTS_TO_ELECT_LEADER = 5
 WATCH_TIMEOUT_MS = 60_000
-"""The time for a watch to detect a dead node, reconnect and catch up, even if a short queue keeps closing it."""
+"""The time for a watch to detect a dead node, reconnect and catch up. See `watch_backlog.py` for short queues."""
 FIRST_FAULT_MIN_DELAY_MS = 100
 """The minimum delay between the first node's start and the first fault, so that the fault has a target."""
 SUCCESSFUL_OPERATIONS_MIN = 10
@@ -417,10 +418,11 @@ class Simulation:
         self.concurrent_workload.stop()
         self.broker_workload.stop()
         self.async_store_workload.stop()
-        self._wait_for(
+        self._wait_for_watches(
             "every application to close its mirrors and locks",
             ASYNC_STORES_TIMEOUT_MS,
             self.async_store_workload.is_finished,
+            self.async_store_workload.mirror_revisions,
         )
         if self.settings.rolling_upgrade:
             # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
@@ -446,7 +448,12 @@ class Simulation:
         self._wait_for("all leases to expire", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
         self._check_new_lease_expires()
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
-        self._wait_for("every watch to reach the last revision", WATCH_TIMEOUT_MS, self._are_watches_caught_up)
+        self._wait_for_watches(
+            "every watch to reach the last revision",
+            WATCH_TIMEOUT_MS,
+            self._are_watches_caught_up,
+            lambda: [watcher.watches[-1].revision for watcher in self.watchers.values() if watcher.watches],
+        )
         # An entry that changes no key, such as a compaction, may have been committed in the meantime.
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
 
@@ -466,11 +473,21 @@ class Simulation:
             lambda: all(client.operations[-1].outcome == OK for client in clients),
         )
 
-    def _wait_for(self, description, timeout_ms, is_condition_met):
+    def _wait_for_watches(self, description, timeout_ms, is_condition_met, read_watch_revisions):
+        """Like `_wait_for`, but the timeout restarts while watches catch up through overflowing send queues."""
+        revision = max(node.machine.revision for node in self.members if node.is_up)
+        backlog = WatchBacklog(revision, read_watch_revisions, lambda: self.connections.counts["watcher_queues_full"])
+        self._wait_for(description, timeout_ms, is_condition_met, backlog.has_shrunk_despite_overflows)
+
+    def _wait_for(self, description, timeout_ms, is_condition_met, should_extend=lambda: False):
         deadline = self.schedule.now + timeout_ms * MS
         while not is_condition_met():
             if self.schedule.now >= deadline:
-                raise Violation(f"no progress after the faults while waiting for {description}: {timeout_ms} ms passed")
+                if not should_extend():
+                    raise Violation(
+                        f"no progress after the faults while waiting for {description}: {timeout_ms} ms passed"
+                    )
+                deadline += timeout_ms * MS
             self.schedule.run_until(self.schedule.now + POLL_INTERVAL_MS * MS)
 
     def _has_leader(self):
