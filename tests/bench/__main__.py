@@ -6,6 +6,7 @@
     scripts/bench bulk                     a million keys through put_many and get_many
     scripts/bench danube                   start ten Danube brokers, then add more until requests are late
     scripts/bench exactly-once             concurrent increments while leaders are killed
+    scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
     scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
@@ -41,6 +42,7 @@ from tests.bench.danube_cluster import DanubeCluster
 from tests.bench.etcd_cluster import EtcdCluster
 from tests.bench.exactly_once import exactly_once
 from tests.bench.guarantees import GuaranteeViolation
+from tests.bench.idle_memory import idle_memory
 from tests.bench.mirror import mirror
 from tests.bench.results import Results, Run
 from tests.bench.scenarios import SCENARIOS, Measurement
@@ -53,18 +55,19 @@ from tests.bench.upgrade import LATEST_RELEASE, upgrade
 DEFAULT_ROUNDS = 3
 SECONDS_MIN = 0.5
 COMPARISON_CASES = (*comparison.CASES, *STANDALONE_CASES)
-GUARANTEE_CHECKS: dict[str, Callable[[Path, Scale], Iterator[Measurement | str]]] = {
+NAMED_SCENARIOS: dict[str, Callable[[Path, Scale], Iterator[Measurement | str]]] = {
     "big-delete": big_delete,
     "broker-day": broker_failover,
     "bulk": bulk,
     "danube": broker_load,
     "exactly-once": exactly_once,
+    "idle-memory": idle_memory,
     "mirror": mirror,
     "slow-watcher": slow_watcher,
     "soak": soak,
     "upgrade": upgrade,
 }
-"""Scenarios that check guarantees under load. They run only if they are named."""
+"""Scenarios that run only if they are named. Most of them check guarantees under load."""
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -72,7 +75,7 @@ def _build_parser() -> argparse.ArgumentParser:
         prog="scripts/bench",
         description="Benchmark real nodes on this machine, which should be otherwise idle.",
         epilog=f"""Scenarios: {", ".join(SCENARIOS)}.
-            Guarantee checks, which run only if named: {", ".join(GUARANTEE_CHECKS)}.
+            Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
             With --compare: {", ".join(COMPARISON_CASES)}.
             With --curves: {", ".join(curves.CURVES)}.""",
     )
@@ -81,7 +84,7 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument(
         "--compare",
         action="store_true",
-        help="benchmark danube-raft and etcd alternately, and print tables (12 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables (45 minutes)",
     )
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
@@ -120,9 +123,9 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--seconds",
         type=float,
-        default=clients.DEFAULT_DURATION_S,
         metavar="S",
-        help="length of each measurement (default: %(default)s)",
+        help=f"length of each measurement (default: {clients.HEADLINE_DURATION_S:g} for the headline rows, "
+        f"{clients.DEFAULT_DURATION_S:g} for the others)",
     )
     group.add_argument(
         "--tree",
@@ -135,7 +138,7 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
 def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     if not 0 < options.share <= 1 or options.rounds < 1:
         parser.error("--share must be above 0 and at most 1, and --rounds at least 1")
-    if not SECONDS_MIN <= options.seconds <= 3_600:
+    if options.seconds is not None and not SECONDS_MIN <= options.seconds <= 3_600:
         parser.error(f"--seconds must be between {SECONDS_MIN} and 3600")
     for option in ("record", "clients", "networks", "tree"):
         if getattr(options, option) and not options.compare:
@@ -153,28 +156,28 @@ def main() -> int:
     parser = _build_parser()
     options = parser.parse_args()
     valid_names: Collection[str] = (
-        COMPARISON_CASES if options.compare else curves.CURVES if options.curves else SCENARIOS | GUARANTEE_CHECKS
+        COMPARISON_CASES if options.compare else curves.CURVES if options.curves else SCENARIOS | NAMED_SCENARIOS
     )
     unknown_names = [name for name in options.names if name not in valid_names]
     if unknown_names:
         parser.error(f"unknown: {', '.join(unknown_names)}; choose from {', '.join(valid_names)}")
     _validate_options(parser, options)
     names, scale = (
-        options.names or [name for name in valid_names if name not in GUARANTEE_CHECKS | STANDALONE_CASES],
+        options.names or [name for name in valid_names if name not in NAMED_SCENARIOS | STANDALONE_CASES],
         Scale(options.share),
     )
     if options.show:
         results = Results.read(options.show)
-        if "commit" not in results.conditions:
+        if "headline_seconds" not in results.conditions:
             parser.error(f"{options.show} has an older format: show it with the checkout that recorded it")
         return _print_tables(results)
     if options.draw:
         source, directory = options.draw
         print(*curves.draw_all(Results.read(source), directory), sep="\n")
         return 0
-    if not options.compare and not options.curves:
-        return _run_scenarios(names, scale, options.release)
     try:
+        if not options.compare and not options.curves:
+            return _run_scenarios(names, scale, options.release)
         return _measure(parser, options, names, scale)
     except build.BuildError as error:
         print(f"error: {error}", file=sys.stderr)
@@ -185,8 +188,11 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
     """Run the comparison or measure the curves. Raises BuildError."""
     systems: list[type[System]] = [DanubeCluster] if options.alone else [DanubeCluster, EtcdCluster]
     tree = options.tree.resolve() if options.tree else build.ROOT
-    seconds = max(SECONDS_MIN, options.seconds * scale.share)
-    results = Results(options.curves or options.record, scale.share, seconds, tree)
+    seconds, headline_seconds = (
+        max(SECONDS_MIN, (options.seconds or default_s) * scale.share)
+        for default_s in (clients.DEFAULT_DURATION_S, clients.HEADLINE_DURATION_S)
+    )
+    results = Results(options.curves or options.record, scale.share, seconds, headline_seconds, tree)
     if options.curves:
         curves.measure_curves(results, names, options.rounds, scale, systems)
         return 0
@@ -216,7 +222,7 @@ def _print_tables(results: Results) -> int:
 def _run_scenarios(names: Collection[str], scale: Scale, release: str | None = None) -> int:
     failure_count = 0
     for name in names:
-        scenario = (SCENARIOS | GUARANTEE_CHECKS)[name]
+        scenario = (SCENARIOS | NAMED_SCENARIOS)[name]
         print(f"{name}: {scenario.__doc__}", flush=True)
         if scenario is upgrade and release:
             scenario = partial(upgrade, version=release)

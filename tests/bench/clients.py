@@ -29,7 +29,9 @@ from tests.bench import build
 from tests.bench.systems import ETCD, Figures, System
 
 GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
-DEFAULT_DURATION_S = 1.75
+DEFAULT_DURATION_S = 3.0
+HEADLINE_DURATION_S = 20.0
+"""Long enough for the nodes to write snapshots, if they receive about 10,000 puts per second."""
 WARM_UP_S = 0.75
 OVERTIME_S = 300.0
 """A load program is killed if it takes this much longer than its measurement."""
@@ -40,7 +42,8 @@ GENERATOR_REQUESTS_PER_S = 40_000
 class Load(NamedTuple):
     """The parameters of one run.
 
-    `mode` is put or get (linearizable); with Go also watch (puts beside watchers) or next-write.
+    `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers) or
+    next-write.
     """
 
     mode: str
@@ -79,6 +82,7 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     if load.mode == "next-write":
         seconds = WARM_UP_S
     parameters = {"store": nodes.name, "endpoints": endpoint_list, "warm_up_s": WARM_UP_S, "seconds": seconds}
+    snapshots_before = nodes.count_snapshots()
     with _run_with_time_limit(
         [*base_command, json.dumps(load._asdict() | parameters)], seconds + OVERTIME_S
     ) as process:
@@ -90,6 +94,8 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
             return _measure_failover(nodes, leader, process)
         figures = json.loads(_read_line(process))
     assert figures["p50_ms"] >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
+    if snapshots_before is not None:
+        figures["snapshots"] = nodes.count_snapshots() - snapshots_before
     return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
 
 

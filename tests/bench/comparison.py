@@ -40,6 +40,7 @@ CASES = {
     "get-1": Case("gets/s, 1 client", Load("get")),
     "get-linearizable": Case("gets/s, 300 clients", Load("get", 300)),
     "get-1000": Case("gets/s, 1,000 clients", Load("get", 1_000)),
+    "mixed": Case("requests/s, 150 writers, 150 readers", Load("mixed", 300)),
     "watch": Case("events/s, 100 watchers, 30 writers", Load("watch", 30, instances=10), "events_per_s"),
     "capacity": Case("puts/s, 1,000 requests in flight", Load("put", 1_000, instances=10)),
     "put-large": Case("puts/s of 64 KiB, 30 clients", Load("put", 30, value_bytes=64 << 10)),
@@ -49,7 +50,7 @@ last because they leave work in the background."""
 
 _NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
 _DELAYED_NETWORK_CASES = {
-    GO: ("put-1", "put-follower", "put-300", "get-linearizable"),
+    GO: ("put-1", "put-follower", "put-300", "put-1000", "get-linearizable", "mixed"),
     PYTHON: ("put-1", "put-1000"),
     RUST: ("put-1", "put-1000"),
 }
@@ -64,6 +65,8 @@ PLAN: dict[int, dict[str, Collection[str]]] = {
     60: _DELAYED_NETWORK_CASES,
 }
 """The cases, by the round trip between the nodes in ms, and by client."""
+HEADLINE_DELAYS_MS, HEADLINE_CASES = (0, 60), ("put-1", "put-1000")
+"""The rows that the README quotes, which run longer than the others."""
 
 
 class Step(NamedTuple):
@@ -72,6 +75,11 @@ class Step(NamedTuple):
     delay_ms: int
     client: str
     case: str
+
+    def duration_s(self, results: Results) -> float:
+        """The length of each measurement of this step."""
+        is_headline = self.delay_ms in HEADLINE_DELAYS_MS and self.case in HEADLINE_CASES
+        return results.conditions["headline_seconds" if is_headline else "seconds"]
 
 
 def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
@@ -102,7 +110,7 @@ def compare(results: Results, plan: Sequence[Step], rounds: int, systems: Sequen
 
 def _measure(results: Results, step: Step, nodes: System, round_number: int) -> None:
     try:
-        figures = clients.run(nodes, step.client, CASES[step.case].load, results.conditions["seconds"])
+        figures = clients.run(nodes, step.client, CASES[step.case].load, step.duration_s(results))
     except subprocess.SubprocessError as error:
         print(f"error: {error}", file=sys.stderr)
         figures = {}

@@ -37,6 +37,10 @@ class DanubeCluster(System):
     def _processes(self) -> list[psutil.Process]:
         return [process for node in self.cluster.nodes for process in node.processes()]
 
+    def count_snapshots(self) -> int:
+        """See System."""
+        return sum(self.cluster.await_status(node)["snapshots_taken"] for node in self.cluster.nodes)
+
     def await_leader(self) -> int:
         """See System."""
         return self.cluster.await_leader().number

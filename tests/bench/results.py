@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from tests.bench.build import ROOT, pinned_versions
-from tests.bench.clients import DEFAULT_DURATION_S
+from tests.bench.clients import DEFAULT_DURATION_S, HEADLINE_DURATION_S
 from tests.bench.systems import Figures
 
 
@@ -33,14 +33,12 @@ class Run(NamedTuple):
     round: int = 0
 
 
-def describe_conditions(share: float, seconds: float, tree: Path) -> dict[str, Any]:
-    """Describe the machine and versions. `share` scales the work, and `seconds` is the length of a measurement."""
+def describe_conditions(tree: Path) -> dict[str, Any]:
+    """Describe the machine and versions."""
     describe = ["git", "-C", tree, "describe", "--always", "--dirty", "--exclude=*"]
     commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
     cpus = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     return {
-        "share": share,
-        "seconds": seconds,
         "commit": commit or "unknown",
         "cpu": cpus[0].partition(":")[2].strip() if cpus else platform.machine(),
         "kernel": platform.release(),
@@ -57,14 +55,26 @@ def describe_conditions(share: float, seconds: float, tree: Path) -> dict[str, A
 class Results:
     """The runs of a benchmark in order of completion, and their conditions.
 
-    With a path, the file is rewritten after each run, so an interrupted benchmark keeps its results.
+    `share` scales the work. `seconds` is the length of a measurement, and `headline_seconds` replaces it in the
+    headline rows of a comparison. With a path, the file is rewritten after each run, so an interrupted benchmark
+    keeps its results.
     """
 
     def __init__(
-        self, path: Path | None = None, share: float = 1.0, seconds: float = DEFAULT_DURATION_S, tree: Path = ROOT
+        self,
+        path: Path | None = None,
+        share: float = 1.0,
+        seconds: float = DEFAULT_DURATION_S,
+        headline_seconds: float = HEADLINE_DURATION_S,
+        tree: Path = ROOT,
     ) -> None:
         self.runs: list[Run] = []
-        self.conditions = describe_conditions(share, seconds, tree)
+        self.conditions = {
+            "share": share,
+            "seconds": seconds,
+            "headline_seconds": headline_seconds,
+            **describe_conditions(tree),
+        }
         self._path = path
 
     @classmethod

@@ -82,6 +82,10 @@ class System(abc.ABC):
                 continue  # Its parent accounts for it.
         return total
 
+    def count_snapshots(self) -> int | None:
+        """The number of snapshots that the running nodes have written, or None if the store is not instrumented."""
+        return None
+
     @abc.abstractmethod
     def _start(self) -> None:
         """Start the nodes, register their cleanup in `_stack`, and wait for a leader."""

@@ -105,10 +105,7 @@ def caption(results: Results) -> str:
             f"Python {conditions['python']}, etcd and its Go client {conditions['etcd']}, aetcd {conditions['aetcd']}, "
             f"etcd-client {conditions['etcd-client']}."
         ),
-        (
-            f"Rounds: {rounds}, of {conditions['seconds']:g} s for each case. "
-            f"Load average at the start: {conditions['load_average']}."
-        ),
+        f"Rounds: {rounds}. Load average at the start: {conditions['load_average']}.",
     ]
     for delay_ms in filter(None, PLAN):
         round_trips = [run.figures["round_trip_ms"] for run in results.runs if run.x == delay_ms and run.figures]
@@ -130,7 +127,7 @@ def comparison_table(results: Results, rows: Sequence[Step]) -> str:
     """The table of one client. The generator's table has no columns for etcd."""
     systems = (DANUBE,) if rows[0].client == GENERATOR else (ETCD, DANUBE)
     ratio = ["ratio"] if ETCD in systems else []
-    cells = [["network", "work", *systems, *ratio, "p99, ms", "CPU, µs"]]
+    cells = [["network", "work", *systems, *ratio, "p99, ms", "CPU, µs", "run, s", "snapshots"]]
     for step in rows:
         case = CASES[step.case]
         row = [f"{step.delay_ms} ms" if step.delay_ms else "loopback", case.title]
@@ -143,6 +140,9 @@ def comparison_table(results: Results, rows: Sequence[Step]) -> str:
         for figure in ("p99_ms", "nodes_cpu_us_per_op"):
             samples = [figures_by_round(results, step, system, figure).values() for system in systems]
             row.append(" / ".join(format_number(statistics.median(each)) if each else MISSING for each in samples))
+        snapshot_counts = figures_by_round(results, step, DANUBE, "snapshots").values()
+        row.append(f"{step.duration_s(results):g}" if snapshot_counts else MISSING)
+        row.append(f"{statistics.median(snapshot_counts):g}" if snapshot_counts else MISSING)
         cells.append(row)
     return markdown_table(cells)
 

@@ -68,6 +68,15 @@ func get(client, number int) {
 	}
 }
 
+// mixed makes every second client a reader.
+func mixed(client, number int) {
+	if client%2 == 0 {
+		put(client, number)
+	} else {
+		get(client, number)
+	}
+}
+
 func fill() {
 	var workers sync.WaitGroup
 	for filler := range fillers {
@@ -196,6 +205,9 @@ func main() {
 	case "get":
 		fill()
 		result = run(get)
+	case "mixed":
+		fill()
+		result = run(mixed)
 	case "watch":
 		result = watch()
 	case "next-write":
