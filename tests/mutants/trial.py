@@ -31,8 +31,10 @@ TIMING_TEST = "tests/raft/test_core.py::test_proposal_stays_within_cpu_budget"
 SLOW_TESTS = ("tests/kv/test_model.py",)
 """Long randomized tests. They run last, because a fast test catches most mutants."""
 UNIT_LIMIT_S = 900.0
-SEED_LIMIT_S = 60
-"""A seed normally takes about 0.4 s, but may take much longer with a mutant."""
+SEED_LIMIT_S = 300
+"""A seed with seven nodes can take 30 s on an idle machine. Too low a limit would count a mutant as caught."""
+START_LIMIT_S = 60
+"""The time to start the simulator."""
 MEMORY_BYTES = 4 << 30
 MAX_ERROR_LENGTH = 150
 """The maximum length of a simulator failure message, in characters."""
@@ -233,7 +235,7 @@ def _run_simulator(mutant, seed_count, copy_dir, children, first_seed):
     """Run the seeds. Returns the failing seed and its error, or "" if all seeds passed."""
     script = copy_dir / "tests" / "mutants" / "run_seeds.py"
     arguments = [str(script), str(first_seed), str(seed_count), str(SEED_LIMIT_S)]
-    exit_code, output = children.run(arguments, copy_dir, SEED_LIMIT_S + 6.0 * seed_count)
+    exit_code, output = children.run(arguments, copy_dir, START_LIMIT_S + SEED_LIMIT_S * seed_count)
     lines = output.splitlines()
     if exit_code == 0:
         return ""
