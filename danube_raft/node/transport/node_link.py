@@ -1,10 +1,10 @@
 """The etcd process's connection to the kv-server of its node.
 
 It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
-logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, a frame with only writes
-may wait for more (`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the
-connection is lost or the node does not respond. A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a
-lost connection so that it can restart.
+logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, writes may be held until
+more arrive (`batch_window.py`). Other requests overtake them, which is safe because a held write has no response yet.
+Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the node does not respond.
+A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
 which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
@@ -52,7 +52,7 @@ from danube_raft.wire.limits import (
     MAX_REQUEST_DURATION_MS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
 )
-from danube_raft.wire.operations import LONG_POLL_OPERATIONS, OPERATIONS
+from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.watch_operations import WatchCreditOp
 
 ReplyCallback = Callable[[WireReply], None]
@@ -188,17 +188,14 @@ class NodeLink:
         self._queued_bytes = 0
         self._is_send_blocked = False
         """Whether the socket has not taken all of the last batch."""
-        self._batch_request_count = 0
-        """The number of requests in the next batch that expect a response."""
-        self._long_poll_count = 0
-        """The number of pending polls. Batches do not wait for their clients."""
         self._batch_window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
-        self._last_write_id = 0
-        """The last write of the next batch, or 0."""
+        self._held_writes: dict[int, tuple[bytes, bytes]] = {}
+        """By id: the user and the packed request of each write in the batch window. They count as queued bytes."""
+        self._pending_write_ids: set[int] = set()
         self._is_timing_write = False
         """Whether the latency of a pending write is being measured for the batch window."""
-        self._batch_send_timer: asyncio.Handle | None = None
-        """Sends the next batch."""
+        self._window_timer: asyncio.Handle | None = None
+        """Sends the held writes when the batch window closes."""
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
         self._poll_items = [(self._socket, zmq.POLLIN)]
@@ -226,47 +223,54 @@ class NodeLink:
         if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
-        if op in _WRITE_OPERATIONS:
-            self._last_write_id = request_id
-        elif op in LONG_POLL_OPERATIONS:
-            callback = self._wrap_long_poll_callback(callback)
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
         self._pending_requests[request_id] = (
             callback,
             monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
             user,
         )
-        self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
-        self._batch_request_count += 1
-        if not self._is_send_scheduled:
+        if op in _WRITE_OPERATIONS:
+            self._pending_write_ids.add(request_id)
+            self._held_writes[request_id] = user, packed
+            if len(self._held_writes) < self._batch_window.target_size:
+                if self._window_timer is None:
+                    wait_s = self._batch_window.closes_at - monotonic()
+                    self._window_timer = self._loop.call_later(wait_s, self._close_window)
+                return request_id
+        else:
             # A read needs no log entry, so it gains little from a larger batch.
-            if request_id != self._last_write_id or self._batch_request_count >= self._batch_window.target_size:
-                self._send_soon()
-            elif self._batch_send_timer is None:
-                self._batch_send_timer = self._loop.call_later(
-                    self._batch_window.closes_at - monotonic(), self._send_batch
-                )
+            self._send_queues[user][request_id] = packed
+        if not self._is_send_scheduled:
+            self._send_soon()
         return request_id
 
-    def _wrap_long_poll_callback(self, callback: ReplyCallback) -> ReplyCallback:
-        def on_reply(reply: WireReply) -> None:
-            self._long_poll_count -= 1
-            callback(reply)
+    def _close_window(self) -> None:
+        self._release_writes()
+        self._send_batch()
 
-        self._long_poll_count += 1
-        return on_reply
+    def _release_writes(self) -> None:
+        """Add the held writes to the next batch, and open the next window."""
+        if self._window_timer is not None:
+            self._window_timer.cancel()
+        writes, self._held_writes, self._window_timer = self._held_writes, {}, None
+        self._batch_window.record_in_flight(len(self._pending_write_ids))
+        self._batch_window.record_batch(len(writes), monotonic())
+        for request_id, (user, packed) in writes.items():
+            self._send_queues[user][request_id] = packed
+            if not self._is_timing_write:
+                self._time_write(request_id)
 
     def _time_write(self, request_id: int) -> None:
         """Report the latency of a write that is sent now to the batch window, if the write succeeds."""
         callback, reply_deadline, user = self._pending_requests[request_id]
         sent_at = monotonic()
-        is_alone = len(self._pending_requests) - self._long_poll_count == 1
+        is_alone = len(self._pending_write_ids) == 1
 
         def on_reply(reply: WireReply) -> None:
             self._is_timing_write = False
             if reply[REPLY_STATUS] == STATUS_OK:
-                was_alone = is_alone and len(self._pending_requests) == self._long_poll_count
+                was_alone = is_alone and not self._pending_write_ids
                 self._batch_window.record_write_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
             callback(reply)
 
@@ -278,11 +282,15 @@ class NodeLink:
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
             callback, _, user = pending
+            self._pending_write_ids.discard(request_id)
             self._dequeue(user, request_id)
             _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
+        if request_id in self._held_writes:
+            _, packed = self._held_writes.pop(request_id)
+            self._queued_bytes -= len(packed) + REQUEST_OVERHEAD_BYTES
         queue = self._send_queues.get(user)
         if queue is not None and request_id in queue:
             self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
@@ -310,7 +318,7 @@ class NodeLink:
         if self._queued_bytes >= QUEUE_MAX_BYTES:
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
-            self._enqueue_urgent(user, op, request_id, arguments)
+            self._enqueue_watch_request(user, op, request_id, arguments)
         return request_id
 
     def _fail_watch(self, request_id: int) -> None:
@@ -320,14 +328,14 @@ class NodeLink:
 
     def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
-        self._enqueue_urgent(user, op, next(self._request_ids), arguments)
+        self._enqueue_watch_request(user, op, next(self._request_ids), arguments)
 
     def remove_watch(self, request_id: int) -> None:
         """Ignore all further frames of a watch."""
         self._watches.pop(request_id, None)
 
-    def _enqueue_urgent(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
-        """Send a watch request without waiting for the batch window, because the watch may need its credit."""
+    def _enqueue_watch_request(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
+        """Send a watch request, which is not tracked as pending."""
         packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
         self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
@@ -335,30 +343,24 @@ class NodeLink:
             self._send_soon()
 
     def _send_soon(self) -> None:
-        if self._batch_send_timer is not None:
-            self._batch_send_timer.cancel()
-        self._batch_send_timer, self._is_send_scheduled = self._loop.call_soon(self._send_batch), True
+        self._is_send_scheduled = True
+        self._loop.call_soon(self._send_batch)
 
     # ---------------------------------------------------------------- the socket
 
     def _send_batch(self) -> None:
         if self._socket.closed:
             return
-        self._batch_window.record_in_flight(len(self._pending_requests) - self._long_poll_count)
-        if self._batch_request_count or not self._is_send_blocked:
-            # The rest of a blocked batch is not a new batch.
-            self._batch_window.record_batch(self._batch_request_count, monotonic())
-        if not self._is_timing_write and self._last_write_id in self._pending_requests:
-            self._time_write(self._last_write_id)
-        self._batch_request_count = self._last_write_id = 0
-        self._batch_send_timer, self._is_send_scheduled = None, False
+        self._is_send_scheduled = False
+        if self._held_writes and len(self._held_writes) >= self._batch_window.target_size:
+            self._release_writes()
         if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
             self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
     def _receive(self) -> None:
-        self._batch_window.record_in_flight(len(self._pending_requests) - self._long_poll_count)
+        self._batch_window.record_in_flight(len(self._pending_write_ids))
         while zmq.zmq_poll(self._poll_items, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
@@ -422,6 +424,7 @@ class NodeLink:
             ]
             if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
                 primary_link.revision = revision
+            self._pending_write_ids.discard(request_id)
             pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
                 _invoke_reply_callback(pending[_CALLBACK_TUPLE_INDEX], reply)
@@ -434,6 +437,8 @@ class NodeLink:
             pending_requests, self._pending_requests = self._pending_requests, {}
             watches, self._watches = self._watches, {}
             self._send_queues.clear()
+            self._held_writes.clear()
+            self._pending_write_ids.clear()
             self._queued_bytes = 0
             for callback, _, _ in pending_requests.values():
                 _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)

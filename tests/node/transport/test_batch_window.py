@@ -50,22 +50,26 @@ def test_batch_wait_grows_with_client_count_and_cpu_contention():
     assert [window.target_size for window in windows] == [2, 18, 18, 1_800]
 
 
-@pytest.mark.parametrize(("base_s", "does_wait"), [(0.005, True), (0.06, False)])
-def test_batch_waits_only_on_fast_network(base_s, does_wait):
-    assert bool(window_after_batch(90, 300, base_s=base_s).target_size) == does_wait
+@pytest.mark.parametrize(("base_s", "wait_s"), [(0.005, 0.1), (0.06, 0.03), (0.5, 0.1)])
+def test_slow_network_caps_wait_at_half_the_base_latency(base_s, wait_s):
+    assert window_after_batch(90, 300, base_s=base_s).closes_at - 5.0 == pytest.approx(wait_s)
+
+
+def test_batch_does_not_wait_on_slow_network_with_idle_cpus():
+    assert window_after_batch(10, 300, base_s=0.06).target_size == 0
 
 
 @pytest.mark.parametrize(
-    ("term", "was_alone", "does_wait"),
-    [(1, False, True), (2, False, False), (1, True, False)],
+    ("term", "was_alone", "wait_s"),
+    [(1, False, 0.1), (2, False, 0.03), (1, True, 0.03)],
     ids=["sustained load", "new leader", "slower network"],
 )
-def test_base_latency_rises_only_with_new_term_or_lone_write(term, was_alone, does_wait):
+def test_base_latency_rises_only_with_new_term_or_lone_write(term, was_alone, wait_s):
     window = window_after_batch(90, 300, typical_s=0.06)
     window.record_write_latency(0.06, term, was_alone)
     window.record_in_flight(300)
     window.record_batch(300, 3_600.0)
-    assert bool(window.target_size) == does_wait
+    assert window.closes_at - 3_600.0 == pytest.approx(wait_s)
 
 
 def test_missing_cpu_statistics_mean_no_contention():
@@ -97,6 +101,15 @@ class FakeKvServer:
     def __exit__(self, *_):
         self.link.close()
         self._context.destroy(linger=0)
+
+    async def restart(self):
+        """Drop the link's connection, and listen on the same port again."""
+        address = self._socket.last_endpoint
+        self._socket.close(linger=0)
+        await asyncio.to_thread(self._context.term)
+        self._context = zmq.asyncio.Context()
+        self._socket = self._context.socket(zmq.ROUTER)
+        self._socket.bind(address)
 
     async def request(self, *ops):
         """Send each request in its own event-loop iteration."""
@@ -139,11 +152,35 @@ async def test_batch_is_flushed_once_most_clients_have_queued_a_request(node):
         assert await node.receive_batch() == ["put"] * 6
 
 
-async def test_read_is_not_held_and_keeps_its_order(node):
+async def test_read_overtakes_held_writes_and_leaves_their_window_open(node):
     with node:
         await node.send_together(*["put"] * 10)
         await node.request("put", "get")
-        assert await node.receive_batch() == ["put", "get"]
+        assert await node.receive_batch() == ["get"]
+        await node.request(*["put"] * 5)
+        assert await node.receive_batch() == ["put"] * 6
+
+
+async def test_abandoned_held_write_is_never_sent(node):
+    with node:
+        await node.send_together(*["put"] * 10)
+        replies = []
+        node.link.abandon(node.link.request(b"", "delete", (), replies.append))
+        await node.request(*["put"] * 6)
+        assert await node.receive_batch() == ["put"] * 6
+        assert (replies, node.link._queued_bytes) == ([node_link.CONNECTION_LOST_REPLY], 0)
+        assert not node.link._pending_write_ids
+
+
+async def test_held_write_fails_with_the_connection_and_is_never_sent(node):
+    with node:
+        await node.send_together(*["put"] * 10)
+        reply = asyncio.get_running_loop().create_future()
+        node.link.request(b"", "delete", (), reply.set_result)
+        await node.restart()
+        assert await asyncio.wait_for(reply, 10) == node_link.CONNECTION_LOST_REPLY
+        await node.send_together(*["put"] * 6)
+        assert node.link._queued_bytes == 0
 
 
 @pytest.mark.parametrize(("status", "sample_count"), [(0, 1), (1, 0)], ids=["applied", "rejected"])
@@ -156,19 +193,19 @@ async def test_one_successful_write_of_a_batch_is_timed(node, monkeypatch, statu
     assert len(samples) == sample_count
 
 
-async def test_pending_long_polls_do_not_delay_request_batch(node):
+async def test_pending_reads_and_polls_do_not_delay_writes(node):
     with node:
-        await node.send_together("leadership_poll", *["watch_poll"] * 10)
+        await node.send_together("leadership_poll", *["watch_poll", "get"] * 10)
         await node.request("put")
         assert await node.receive_batch() == ["put"]
 
 
-async def test_watch_flow_control_message_flushes_request_batch_in_order(node):
+async def test_watch_flow_control_message_is_not_held(node):
     with node:
         await node.send_together(*["put"] * 10)
         await node.request("put")
         node.link.send_one_way(b"", "watch_credit", 1, 0)
-        assert await node.receive_batch() == ["put", "watch_credit"]
+        assert await node.receive_batch() == ["watch_credit"]
 
 
 @pytest.mark.parametrize("op", ["put", "delete"], ids=["idle clients", "blocked clients"])
