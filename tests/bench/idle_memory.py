@@ -43,6 +43,8 @@ def _start_member(program: Path, data_dir: Path, stack: ExitStack) -> psutil.Pro
         f"--listen-client-urls=http://{client_address}",
         f"--advertise-client-urls=http://{client_address}",
         f"--listen-peer-urls=http://{peer_address}",
+        f"--initial-advertise-peer-urls=http://{peer_address}",
+        f"--initial-cluster=default=http://{peer_address}",
     ]
     guard = Guard()
     stack.callback(guard.close)

@@ -59,6 +59,14 @@ def test_load_generator_table_has_no_etcd_columns():
     assert ("40,000" in text, "etcd" in text, "ratio" in text) == (True, False, False)
 
 
+@pytest.mark.parametrize(
+    ("step", "seconds"), [(PUT, "20"), (Step(60, "rust", "put-1000"), "20"), (Step(2, "go", "put-1"), "3")]
+)
+def test_table_shows_run_length_and_snapshot_count(step, seconds):
+    results = make_results([3, 0, 6], [], "snapshots", step=step)
+    assert first_row_cells(comparison_table(results, [step]))[-2:] == [seconds, "3"]
+
+
 def test_table_cell_shows_median_and_range():
     results = make_results([9_000, 7_000, 30_000], [1.234], "ops_per_s")
     assert first_row_cells(comparison_table(results, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
@@ -121,3 +129,13 @@ def test_chart_draws_one_line_per_system_within_frame():
 def test_performance_docs_match_recorded_benchmark_results():
     results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
     assert table.format_tables(results) in (ROOT / "docs" / "performance.md").read_text()
+
+
+@pytest.mark.parametrize("client", ["go", "rust", "python"])
+def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    steps = comparison.select_steps(comparison.HEADLINE_CASES, [client], comparison.HEADLINE_DELAYS_MS)
+    assert min(step.duration_s(results) for step in steps) >= 20
+    cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
+    (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
+    assert row.endswith(f"| {' | '.join(cells)} |")
