@@ -3,8 +3,9 @@
 - session: this node must have applied the last revision that the client has seen. The request carries that revision
   and the cluster ID.
 - linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is
-  applied. If no reply arrives within `READ_INDEX_RETRY_MS`, the round's reads join a new round with a new ID, so a late
-  reply to the old round is never mistaken for a reply to the new round.
+  applied. A reply also confirms the reads of all earlier rounds, because they too arrived before its round was sent.
+  If the latest round has no reply within `READ_INDEX_RETRY_MS`, another round follows. The earlier rounds stay valid,
+  or no read could complete on a network with a longer round trip.
 - stale: served immediately.
 
 The number of pending reads is bounded, and each read gets a response by its deadline.
@@ -20,8 +21,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
+from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_WAITING_FOR_REVISION, ClientRequest
@@ -52,6 +54,14 @@ QueryHandler = Callable[[ClientRequest], tuple[WireArray, int]]
 
 WORK_UNITS_PER_REQUEST = 20
 """Fixed cost of a request, in keys visited."""
+
+
+class ConfirmedRound(NamedTuple):
+    """A ReadIndex round with a reply. Its reads, and those of earlier rounds, wait until `read_index` is applied."""
+
+    round_id: int
+    read_index: int
+    confirmed_at: int
 
 
 class ReadQueue(Service):
@@ -158,19 +168,20 @@ class ReadService(Service):
         self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.quota)
         self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
-        self._next_read_index_waiter_count = 0
-        """Number of reads that have joined the unsent round."""
-        self._retry_time_by_read_index_id: dict[int, int] = {}
-        """Retry time of each round that has no reply yet."""
-        self._confirmed_read_indexes: dict[int, tuple[int, int]] = {}
-        """For each confirmed round, the index that must be applied and the arrival time of the reply."""
+        self._is_next_round_needed = False
+        self._first_open_round_id = 1
+        """Replies to earlier rounds are ignored: they are redundant, or were requested from a previous leader."""
+        self._retry_at = NEVER
+        """When the latest round counts as lost. NEVER if it has a reply."""
+        self._confirmed_rounds: list[ConfirmedRound] = []
+        """The rounds whose reads have not been served yet, in the order of their IDs."""
 
     def read(self, request: ClientRequest, now: int) -> None:
         """Serve or queue a read. Raises an error if the read is rejected."""
         consistency_level = request.fields[CONSISTENCY]
         if consistency_level == LINEARIZABLE:
             self._pending_reads.add((0, self._next_read_index_id), request)
-            self._next_read_index_waiter_count += 1
+            self._is_next_round_needed = True
             self.wake()
             return
         min_revision = request.fields[MIN_REVISION]
@@ -189,84 +200,77 @@ class ReadService(Service):
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
         """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_INDEX_RETRY_MS`."""
-        if reply.index >= 0 and self._retry_time_by_read_index_id.pop(reply.id, None) is not None:
-            self._confirmed_read_indexes[reply.id] = (reply.index, now)
+        if reply.index >= 0 and self._first_open_round_id <= reply.id < self._next_read_index_id:
+            self._confirmed_rounds.append(ConfirmedRound(reply.id, reply.index, now))
+            self._first_open_round_id = reply.id + 1
+            if self._first_open_round_id == self._next_read_index_id:
+                self._retry_at = NEVER
             self.wake()
 
-    def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """Retry the unfinished rounds with the new leader.
+    def role_changed(self, now: int) -> None:
+        """Confirm the pending reads with the new leader.
 
         Rounds that were sent to a previous leader are lost. The log may never reach an index that such a leader has
         confirmed, because the index need not be committed.
         """
-        applied_index = self._replica.machine.applied_index
-        rounds = {round_id for round_id, (index, _) in self._confirmed_read_indexes.items() if index > applied_index}
-        rounds.update(self._retry_time_by_read_index_id)
-        if self._replica.role.leader_id and rounds:
-            self._retry_read_index_requests(rounds)
+        if self._replica.role.leader_id:
+            self._confirmed_rounds.clear()
+            self._first_open_round_id, self._retry_at = self._next_read_index_id, now
             self.wake()
 
-    def _retry_read_index_requests(self, rounds: set[int]) -> None:
-        """Move the reads of these rounds to the next round."""
-        for round_id in rounds:
-            self._retry_time_by_read_index_id.pop(round_id, None)
-            self._confirmed_read_indexes.pop(round_id, None)
+    def _is_confirmed(self, round_id: int) -> bool:
+        return bool(self._confirmed_rounds) and round_id <= self._confirmed_rounds[-1].round_id
 
-        def move_to_next_round(barrier: ReadBarrier) -> ReadBarrier:
-            if barrier[_BARRIER_READ_INDEX_ID_FIELD] not in rounds:
-                return barrier
-            self._next_read_index_waiter_count += 1
-            return 0, self._next_read_index_id
-
-        self._pending_reads.replace_keys(move_to_next_round)
+    def _has_unconfirmed_reads(self) -> bool:
+        barriers = self._pending_reads.keys()
+        return any(round_id and not self._is_confirmed(round_id) for _, round_id in barriers)
 
     def _send_read_index(self, now: int) -> None:
-        self._retry_time_by_read_index_id[self._next_read_index_id] = now + READ_INDEX_RETRY_MS
         self._replica.send(ReadIndex(self._next_read_index_id))
         self._next_read_index_id += 1
-        self._next_read_index_waiter_count = 0
+        self._is_next_round_needed = False
+        self._retry_at = now + READ_INDEX_RETRY_MS
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
     def tick(self, now: int) -> None:
-        """Fail overdue reads, serve ready reads, and send the next round if any reads have joined it."""
+        """Fail overdue reads, serve ready reads, and send the next round if any read needs it."""
         for barrier, request in self._pending_reads.pop_overdue(now):
             self._fail_timed_out_read(barrier, request, now)
-        timed_out_read_index_ids = {
-            round_id for round_id, retry_at in self._retry_time_by_read_index_id.items() if now >= retry_at
-        }
-        if timed_out_read_index_ids:
-            self._retry_read_index_requests(timed_out_read_index_ids)
         self._serve_ready_reads(now)
-        if self._next_read_index_waiter_count:
+        if self._is_next_round_needed or (now >= self._retry_at and self._has_unconfirmed_reads()):
             self._send_read_index(now)
+        elif now >= self._retry_at:
+            self._retry_at = NEVER
         self.subscribe_to_applied_entries(len(self._pending_reads) > 0)
-        self.wake(min([self._pending_reads.deadline, *self._retry_time_by_read_index_id.values()]))
+        self.wake(min(self._pending_reads.deadline, self._retry_at))
 
     def _serve_ready_reads(self, now: int) -> None:
-        machine = self._replica.machine
-        applied_read_index_ids = {
-            round_id for round_id, (index, _) in self._confirmed_read_indexes.items() if index <= machine.applied_index
-        }
-        applied_read_index_ids.add(0)
+        machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds
+        applied_round_id = 0
+        for confirmed_round in confirmed_rounds:
+            if confirmed_round.read_index <= machine.applied_index:
+                applied_round_id = confirmed_round.round_id
         revision, slow_log = machine.revision, self._replica.slow_log
         for (_, round_id), request in self._pending_reads.pop_matching(
             lambda barrier: (
                 barrier[_BARRIER_REVISION_FIELD] <= revision
-                and barrier[_BARRIER_READ_INDEX_ID_FIELD] in applied_read_index_ids
+                and barrier[_BARRIER_READ_INDEX_ID_FIELD] <= applied_round_id
             )
         ):
             if now - request.arrived_at >= slow_log.threshold_ms:
-                stages = (
-                    ((STAGE_READ_INDEX, self._confirmed_read_indexes[round_id][1]), (STAGE_APPLY, now))
-                    if round_id
-                    else ((STAGE_WAITING_FOR_REVISION, now),)
-                )
-                slow_log.record(request.fields[OP], request.arrived_at, now, stages)
+                slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
             self._read_queue.resume(request, self._serve_read, now)
-        for round_id in applied_read_index_ids - {0}:
-            del self._confirmed_read_indexes[round_id]
+        if applied_round_id:
+            self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
+
+    def _list_stages(self, round_id: int, now: int) -> tuple[tuple[str, int], ...]:
+        """Return the stages of a read that is served now, each with its end time."""
+        if not round_id:
+            return ((STAGE_WAITING_FOR_REVISION, now),)
+        confirmed_at = next(each.confirmed_at for each in self._confirmed_rounds if each.round_id >= round_id)
+        return (STAGE_READ_INDEX, confirmed_at), (STAGE_APPLY, now)
 
     def _fail_timed_out_read(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
         revision, round_id = barrier
@@ -274,7 +278,7 @@ class ReadService(Service):
         if revision:
             stage = STAGE_WAITING_FOR_REVISION
             error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
-        elif round_id in self._confirmed_read_indexes and self._replica.role.leader_id:
+        elif self._is_confirmed(round_id) and self._replica.role.leader_id:
             # A confirmed index need not be committed. Without a leader, no other node may be able to apply it either.
             stage = STAGE_APPLY
             error = Timeout("timed out waiting for this node to apply the committed entries; try another node")
@@ -283,7 +287,6 @@ class ReadService(Service):
             error = NoLeader(
                 "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
-            self._next_read_index_waiter_count -= round_id == self._next_read_index_id
         self._replica.slow_log.observe_single_stage(request.fields, request.deadline, now, stage)
         self._replica.reject(request, error)
 

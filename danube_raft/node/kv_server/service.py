@@ -317,10 +317,6 @@ class PendingRequests(Generic[K]):
         """Return the distinct keys of the pending requests."""
         return list(dict.fromkeys(key for key, _ in self._requests.values()))
 
-    def replace_keys(self, transform: Callable[[K], K]) -> None:
-        """Replace the key of every request by `transform(key)`."""
-        self._requests = {ticket: (transform(key), request) for ticket, (key, request) in self._requests.items()}
-
     @property
     def deadline(self) -> int:
         """The earliest deadline, or NEVER if no request is pending."""

@@ -1,9 +1,12 @@
 """When session, linearizable and stale reads are served, and what happens at the deadline."""
 
+import random
+
 import pytest
 from stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
 
 from danube_raft import errors
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.wire import local
 
@@ -90,16 +93,76 @@ def test_linearizable_read_does_not_reuse_in_flight_read_index_request(node):
     assert succeeded_ids(node, 1, 2) == [1, 2]
 
 
-def test_lost_read_index_request_is_retried_and_late_reply_ignored(node):
+def test_lost_read_index_request_is_retried(node):
+    send_linearizable_reads(node, 1)
+    node.pop_sent(local.ReadIndex)
+    node.advance(READ_INDEX_RETRY_MS)
+    (second_round,) = node.pop_sent(local.ReadIndex)
+    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1) == [1]
+    node.advance(5 * READ_INDEX_RETRY_MS)
+    assert node.pop_sent(local.ReadIndex) == []
+
+
+def test_late_reply_confirms_only_reads_that_preceded_its_request(node):
+    """On a network with a long round trip, every reply arrives after a retry."""
     send_linearizable_reads(node, 1)
     (first_round,) = node.pop_sent(local.ReadIndex)
     node.advance(READ_INDEX_RETRY_MS)
-    (second_round,) = node.pop_sent(local.ReadIndex)
-    assert second_round != first_round
+    send_linearizable_reads(node, 2)
     node.receive_from_consensus(local.ReadReady(first_round.id, APPLIED_ENTRIES))
+    assert succeeded_ids(node, 1, 2) == [1]
+
+
+def test_reply_to_catch_up_request_confirms_no_read(node):
+    send_linearizable_reads(node, 1)
+    node.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, APPLIED_ENTRIES))
     assert succeeded_ids(node, 1) == []
-    node.receive_from_consensus(local.ReadReady(second_round.id, APPLIED_ENTRIES))
-    assert succeeded_ids(node, 1) == [1]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_reads_see_earlier_commits_despite_late_lost_and_reordered_replies(node, seed):
+    """The leader's commit index runs ahead of the node, and a reply carries that index at the time of its request."""
+    rng = random.Random(seed)
+    commit_index, replies, required_indexes, term = APPLIED_ENTRIES, [], {}, FOLLOWER.term
+
+    def apply_next_entry():
+        node.commit(put(node.machine.applied_index + 1, "/a"))
+
+    def check_responses_and_collect_requests():
+        for request_id in succeeded_ids(node, *required_indexes):
+            assert node.machine.applied_index >= required_indexes.pop(request_id)
+        replies.extend(local.ReadReady(request.id, commit_index) for request in node.pop_sent(local.ReadIndex))
+
+    for request_id in range(1, 200):
+        action = rng.choice(("read", "commit", "apply", "reply", "reply", "lose", "wait", "elect"))
+        if action == "read":
+            required_indexes[request_id] = commit_index
+            send_linearizable_reads(node, request_id, timeout_ms=60_000)
+        elif action == "commit":
+            commit_index += 1
+        elif action == "apply" and node.machine.applied_index < commit_index:
+            apply_next_entry()
+        elif action == "reply" and replies:
+            node.receive_from_consensus(replies.pop(rng.randrange(len(replies))))
+        elif action == "lose" and replies:
+            replies.pop(rng.randrange(len(replies)))
+        elif action == "wait":
+            node.advance(rng.randrange(2 * READ_INDEX_RETRY_MS))
+        elif action == "elect" and rng.random() < 0.2:
+            term += 1
+            node.receive_from_consensus(FOLLOWER._replace(term=term))
+        check_responses_and_collect_requests()
+
+    while node.machine.applied_index < commit_index:
+        apply_next_entry()
+    node.advance(READ_INDEX_RETRY_MS)
+    check_responses_and_collect_requests()
+    node.advance(3 * READ_INDEX_RETRY_MS)
+    for reply in replies:
+        node.receive_from_consensus(reply)
+    check_responses_and_collect_requests()
+    assert not required_indexes
 
 
 def test_term_change_moves_pending_reads_to_new_read_index_request(node):
