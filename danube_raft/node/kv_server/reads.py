@@ -236,8 +236,10 @@ class ReadService(Service):
 
     def tick(self, now: int) -> None:
         """Fail overdue reads, serve ready reads, and send the next round if any read needs it."""
-        for barrier, request in self._pending_reads.pop_overdue(now):
-            self._fail_timed_out_read(barrier, request, now)
+        if overdue_reads := self._pending_reads.pop_overdue(now):
+            for barrier, request in overdue_reads:
+                self._fail_timed_out_read(barrier, request, now)
+            self._drop_rounds_without_reads()
         self._serve_ready_reads(now)
         if self._is_next_round_needed or (now >= self._retry_at and self._has_unconfirmed_reads()):
             self._send_read_index(now)
@@ -245,6 +247,12 @@ class ReadService(Service):
             self._retry_at = NEVER
         self.subscribe_to_applied_entries(len(self._pending_reads) > 0)
         self.wake(min(self._pending_reads.deadline, self._retry_at))
+
+    def _drop_rounds_without_reads(self) -> None:
+        """Bound the confirmed rounds while apply is stalled."""
+        barriers = self._pending_reads.keys()
+        oldest_round_id = min((round_id for _, round_id in barriers if round_id), default=self._next_read_index_id)
+        self._confirmed_rounds = [each for each in self._confirmed_rounds if each.round_id >= oldest_round_id]
 
     def _serve_ready_reads(self, now: int) -> None:
         machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds

@@ -7,7 +7,7 @@ from stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
 
 from danube_raft import errors
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
+from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS, ReadService
 from danube_raft.wire import local
 
 APPLIED_ENTRIES = 5
@@ -196,6 +196,18 @@ def test_linearizable_read_times_out_if_read_index_is_not_applied(node):
     node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))
     node.advance(100)
     assert error_code(node, 1) == errors.Timeout.code
+
+
+def test_timeout_drops_only_confirmed_rounds_without_reads(node):
+    for request_id, timeout_ms in ((1, 100), (2, 1_000)):
+        send_linearizable_reads(node, request_id, timeout_ms=timeout_ms)
+        (read_index,) = node.pop_sent(local.ReadIndex)
+        node.receive_from_consensus(local.ReadReady(read_index.id, APPLIED_ENTRIES + 1))
+    node.advance(100)
+    (service,) = (service for service in node.kv._services if isinstance(service, ReadService))
+    assert len(service._confirmed_rounds) == 1
+    node.commit(put(APPLIED_ENTRIES + 1, "/a"))
+    assert succeeded_ids(node, 1, 2) == [2]
 
 
 def test_read_at_uncommitted_index_fails_with_no_leader_after_quorum_loss(node):
