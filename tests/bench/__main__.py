@@ -84,7 +84,7 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument(
         "--compare",
         action="store_true",
-        help="benchmark danube-raft and etcd alternately, and print tables (45 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables (40 minutes)",
     )
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
