@@ -72,7 +72,7 @@ spec:
           # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
-            requests: {cpu: 500m, memory: 2Gi}
+            requests: {cpu: 1000m, memory: 2Gi}
             limits: {memory: 2Gi}
           env:
             - name: POD
