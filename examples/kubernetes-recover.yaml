@@ -25,7 +25,7 @@ spec:
         capabilities: {drop: [ALL]}
         readOnlyRootFilesystem: true
       resources: # the command loads the whole state into memory, as a node does
-        requests: {cpu: 500m, memory: 2Gi}
+        requests: {cpu: 1000m, memory: 2Gi}
         limits: {memory: 2Gi}
       env:
         - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
