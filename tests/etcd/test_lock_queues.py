@@ -224,6 +224,25 @@ def test_waiters_keep_their_order_across_failover():
     assert contenders.errors == {}
 
 
+@pytest.mark.parametrize("method", JOIN_METHODS)
+@pytest.mark.parametrize("partitioned_node_id", [1, 2, 3])
+def test_waiters_keep_their_order_across_long_partition(method, partitioned_node_id):
+    """Each node has a waiter. A call that failed without a quorum would leave its key behind, and block the queue."""
+    contenders = Contenders(method, 4)
+    for lease in contenders.leases:
+        contenders.join(lease)
+        contenders.settle()
+    for partitioned_node_ids, duration_ms in (({partitioned_node_id}, 3 * locks.LONG_POLL_TIMEOUT_MS), (set(), 3_000)):
+        contenders.cluster.partitioned = partitioned_node_ids
+        for _ in range(duration_ms // 1_000):
+            contenders.cluster.advance(1_000)
+            contenders.settle()
+    contenders.leader = contenders.cluster.await_leader()
+    for count, lease in enumerate(contenders.leases, 1):
+        assert (contenders.acquired, contenders.errors) == (list(contenders.leases[:count]), {})
+        contenders.leave(lease)
+
+
 # ---------------------------------------------------------------- queues that are too long for the index
 
 

@@ -27,7 +27,7 @@ from danube_raft.node.etcd.queue_scan import WaiterSearch, scan_queue
 from danube_raft.node.etcd.records import EtcdError, server_error, to_node_lease_id, with_header
 from danube_raft.node.etcd.service import NodeRequest, Procedure
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import DELETE_EVENT, LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, WireReply
+from danube_raft.wire.client import DELETE_EVENT, LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp
 from danube_raft.wire.lease_operations import LockWaiterOp
 from danube_raft.wire.records import CREATE_REVISION, EVENT_KIND, EVENT_RECORD, KEY, WireRecord
@@ -112,7 +112,9 @@ def _await_departure(key: bytes, predecessor_key: bytes, revision: int) -> Gener
         for event in changes.events:
             if event[EVENT_KIND] == DELETE_EVENT and key_bytes(event[EVENT_RECORD][KEY]) == predecessor_key:
                 return
-        if GetOp.read_result((yield NodeRequest(GetOp(key=key), LINEARIZABLE))[REPLY_RESULT:]).record is None:
+        # This read must not need a quorum, because a call that fails without a quorum cannot delete its key, which then
+        # blocks the queue. A stale result is safe, because only a linearizable read grants the lock.
+        if GetOp.read_result((yield NodeRequest(GetOp(key=key), STALE))[REPLY_RESULT:]).record is None:
             return
 
 
