@@ -36,7 +36,9 @@ from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.records import CREATE_REVISION
 
 INDEX_SWEEP_INTERVAL_MS = 2 * MAX_REQUEST_DURATION_MS
-"""A queue that no request has read for this long leaves the index. Waiters read their queue more often."""
+"""A queue that no request has read for this long leaves the index.
+
+Native waiters read their queue more often. etcd waiters do not, so their queue is sorted again after a long pause."""
 
 
 class LockService(Service):
