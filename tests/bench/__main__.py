@@ -84,7 +84,7 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument(
         "--compare",
         action="store_true",
-        help="benchmark danube-raft and etcd alternately, and print tables (40 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables (65 minutes)",
     )
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
@@ -124,8 +124,8 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
         "--seconds",
         type=float,
         metavar="S",
-        help=f"length of each measurement (default: {clients.HEADLINE_DURATION_S:g} for the headline rows, "
-        f"{clients.DEFAULT_DURATION_S:g} for the others)",
+        help=f"length of each measurement (default: {clients.DEFAULT_DURATION_S:g}, "
+        f"and up to {max(comparison.HEADLINE_DURATIONS_S.values()):g} for the headline rows)",
     )
     group.add_argument(
         "--tree",
@@ -168,7 +168,7 @@ def main() -> int:
     )
     if options.show:
         results = Results.read(options.show)
-        if "headline_seconds" not in results.conditions:
+        if not isinstance(results.conditions.get("headline_seconds"), dict):
             parser.error(f"{options.show} has an older format: show it with the checkout that recorded it")
         return _print_tables(results)
     if options.draw:
@@ -188,10 +188,12 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
     """Run the comparison or measure the curves. Raises BuildError."""
     systems: list[type[System]] = [DanubeCluster] if options.alone else [DanubeCluster, EtcdCluster]
     tree = options.tree.resolve() if options.tree else build.ROOT
-    seconds, headline_seconds = (
-        max(SECONDS_MIN, (options.seconds or default_s) * scale.share)
-        for default_s in (clients.DEFAULT_DURATION_S, clients.HEADLINE_DURATION_S)
-    )
+
+    def choose_duration_s(default_s: float) -> float:
+        return max(SECONDS_MIN, (options.seconds or default_s) * scale.share)
+
+    seconds = choose_duration_s(clients.DEFAULT_DURATION_S)
+    headline_seconds = {case: choose_duration_s(each) for case, each in comparison.HEADLINE_DURATIONS_S.items()}
     results = Results(options.curves or options.record, scale.share, seconds, headline_seconds, tree)
     if options.curves:
         curves.measure_curves(results, names, options.rounds, scale, systems)

@@ -30,8 +30,6 @@ from tests.bench.systems import ETCD, Figures, System
 
 GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
 DEFAULT_DURATION_S = 3.0
-HEADLINE_DURATION_S = 20.0
-"""Long enough for the nodes to write snapshots, if they receive about 10,000 puts per second."""
 WARM_UP_S = 0.75
 OVERTIME_S = 300.0
 """A load program is killed if it takes this much longer than its measurement."""

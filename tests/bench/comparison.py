@@ -65,8 +65,12 @@ PLAN: dict[int, dict[str, Collection[str]]] = {
     60: _DELAYED_NETWORK_CASES,
 }
 """The cases, by the round trip between the nodes in ms, and by client."""
-HEADLINE_DELAYS_MS, HEADLINE_CASES = (0, 60), ("put-1", "put-1000")
-"""The rows that the README quotes, which run longer than the others."""
+HEADLINE_DELAYS_MS = (0, 60)
+"""The networks that the README quotes."""
+HEADLINE_DURATIONS_S = {"put-1": 20.0, "put-1000": 60.0}
+"""The cases that the README quotes, with the length of their runs on those networks.
+
+A run of 60 s includes a snapshot on each node from about 4,000 puts per second."""
 
 
 class Step(NamedTuple):
@@ -78,8 +82,8 @@ class Step(NamedTuple):
 
     def duration_s(self, results: Results) -> float:
         """The length of each measurement of this step."""
-        is_headline = self.delay_ms in HEADLINE_DELAYS_MS and self.case in HEADLINE_CASES
-        return results.conditions["headline_seconds" if is_headline else "seconds"]
+        seconds_by_case = results.conditions["headline_seconds"] if self.delay_ms in HEADLINE_DELAYS_MS else {}
+        return seconds_by_case.get(self.case, results.conditions["seconds"])
 
 
 def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from tests.bench.build import ROOT, pinned_versions
-from tests.bench.clients import DEFAULT_DURATION_S, HEADLINE_DURATION_S
+from tests.bench.clients import DEFAULT_DURATION_S
 from tests.bench.systems import Figures
 
 
@@ -55,8 +55,8 @@ def describe_conditions(tree: Path) -> dict[str, Any]:
 class Results:
     """The runs of a benchmark in order of completion, and their conditions.
 
-    `share` scales the work. `seconds` is the length of a measurement, and `headline_seconds` replaces it in the
-    headline rows of a comparison. With a path, the file is rewritten after each run, so an interrupted benchmark
+    `share` scales the work. `seconds` is the length of a measurement, and `headline_seconds` replaces it by case in
+    the headline rows of a comparison. With a path, the file is rewritten after each run, so an interrupted benchmark
     keeps its results.
     """
 
@@ -65,14 +65,14 @@ class Results:
         path: Path | None = None,
         share: float = 1.0,
         seconds: float = DEFAULT_DURATION_S,
-        headline_seconds: float = HEADLINE_DURATION_S,
+        headline_seconds: dict[str, float] | None = None,
         tree: Path = ROOT,
     ) -> None:
         self.runs: list[Run] = []
         self.conditions = {
             "share": share,
             "seconds": seconds,
-            "headline_seconds": headline_seconds,
+            "headline_seconds": headline_seconds or {},
             **describe_conditions(tree),
         }
         self._path = path

@@ -17,7 +17,7 @@ PUT = Step(0, "go", "put-1")
 
 def make_results(danube_values, etcd_values, figure, path=None, step=PUT):
     """Return a record with one round for each value. None stands for a failed run."""
-    results = Results(path)
+    results = Results(path, headline_seconds=comparison.HEADLINE_DURATIONS_S)
     for system, values in (("danube-raft", danube_values), ("etcd", etcd_values)):
         for number, value in enumerate(values, 1):
             figures = {} if value is None else {figure: value}
@@ -60,7 +60,7 @@ def test_load_generator_table_has_no_etcd_columns():
 
 
 @pytest.mark.parametrize(
-    ("step", "seconds"), [(PUT, "20"), (Step(60, "rust", "put-1000"), "20"), (Step(2, "go", "put-1"), "3")]
+    ("step", "seconds"), [(PUT, "20"), (Step(60, "rust", "put-1000"), "60"), (Step(2, "go", "put-1"), "3")]
 )
 def test_table_shows_run_length_and_snapshot_count(step, seconds):
     results = make_results([3, 0, 6], [], "snapshots", step=step)
@@ -134,7 +134,7 @@ def test_performance_docs_match_recorded_benchmark_results():
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
     results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
-    steps = comparison.select_steps(comparison.HEADLINE_CASES, [client], comparison.HEADLINE_DELAYS_MS)
+    steps = comparison.select_steps(comparison.HEADLINE_DURATIONS_S, [client], comparison.HEADLINE_DELAYS_MS)
     assert min(step.duration_s(results) for step in steps) >= 20
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
     (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
