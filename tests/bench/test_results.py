@@ -139,3 +139,11 @@ def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
     (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
     assert row.endswith(f"| {' | '.join(cells)} |")
+
+
+@pytest.mark.parametrize("client", ["go", "rust", "python"])
+@pytest.mark.parametrize("delay_ms", comparison.HEADLINE_DELAYS_MS)
+def test_recorded_headline_runs_with_1000_clients_include_snapshots(client, delay_ms):
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    counts = table.figures_by_round(results, Step(delay_ms, client, "put-1000"), "danube-raft", "snapshots")
+    assert min(counts.values()) > 0
