@@ -141,6 +141,15 @@ class Node:
         """The accumulated drift of the node's monotonic clock."""
         return self._clock.error_ms()
 
+    def raise_append_limit(self, max_bytes):
+        """Raise `append_max_bytes` to `max_bytes`, without a restart. Returns whether it was lower."""
+        if self._config.append_max_bytes >= max_bytes:
+            return False
+        self._config = replace(self._config, append_max_bytes=max_bytes)
+        if self.is_up and (core := self._consensus._core) is not None:
+            core._state.config = replace(core._state.config, append_max_bytes=max_bytes)
+        return True
+
     def _increment_coverage_counter(self, counter_name):
         self.counts[counter_name] += 1
 

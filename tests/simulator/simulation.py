@@ -139,6 +139,8 @@ LOCAL_MESSAGE_MAX_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
+SMALLEST_VALID_APPEND_LIMIT_BYTES = 1_024
+"""The lowest `append_max_bytes` that a real node accepts."""
 FEATURE_LEVEL_TIMEOUT_MS = 120_000
 """The time for the slowest node to hash the largest simulated state.
 
@@ -392,9 +394,7 @@ class Simulation:
             "a leader that all nodes agree on", MAX_TIMEOUTS_TO_ELECT_LEADER * config.election_max_ms, self._has_leader
         )
         if self.settings.member_changes:
-            self._wait_for(
-                "the membership to match the running nodes", MEMBER_CHANGES_TIMEOUT_MS, self.member_changes.is_settled
-            )
+            self._wait_for_membership()
             self._wait_for(
                 "a leader that all nodes agree on",
                 MAX_TIMEOUTS_TO_ELECT_LEADER * config.election_max_ms,
@@ -471,6 +471,19 @@ class Simulation:
             "a write of every application",
             WRITE_TIMEOUT_MS * (1 + unused_host_count),
             lambda: all(client.operations[-1].outcome == OK for client in clients),
+        )
+
+    def _wait_for_membership(self):
+        """Wait for the membership to settle. A seed with an invalid append limit gets a second try with a valid one.
+
+        With appends of 300 bytes, a joining node may copy the log no faster than the clients extend it. The leader is
+        then right not to add it.
+        """
+        self._wait_for(
+            "the membership to match the running nodes",
+            MEMBER_CHANGES_TIMEOUT_MS,
+            self.member_changes.is_settled,
+            lambda: sum(node.raise_append_limit(SMALLEST_VALID_APPEND_LIMIT_BYTES) for node in self.nodes.values()) > 0,
         )
 
     def _wait_for_watches(self, description, timeout_ms, is_condition_met, read_watch_revisions):

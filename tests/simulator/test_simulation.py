@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from danube_raft.config import Config
+from tests.simulator.checks.facts import Violation
 from tests.simulator.run import (
     FAULT_COVERAGE_COUNTERS,
     REQUIRED_COVERAGE_COUNTERS,
@@ -91,6 +92,26 @@ def test_trace_is_independent_of_the_hash_seed():
 def test_auth_checker_ignores_delayed_duplicate_of_user_update():
     """A partition delays a duplicate of `user_set` until its session has discarded the result."""
     Simulation(Options(9717, faults=(6, 19))).run()
+
+
+def test_node_slowed_by_tiny_appends_joins_with_a_valid_limit(monkeypatch):
+    monkeypatch.setattr("tests.simulator.simulation.MEMBER_CHANGES_TIMEOUT_MS", 10_000)
+    simulation = Simulation(Options(3102074, 3))
+    simulation.run()
+    assert 5 in {node.node_id for node in simulation.members}
+
+
+@pytest.mark.parametrize(("append_max_bytes", "expected_wait_s"), [(300, 120), (1_024, 60)])
+def test_membership_that_never_settles_times_out(monkeypatch, append_max_bytes, expected_wait_s):
+    config = Config(append_max_bytes=append_max_bytes)
+    monkeypatch.setattr(
+        "tests.simulator.simulation.choose_settings", lambda options: choose_settings(options)._replace(config=config)
+    )
+    simulation = Simulation(Options(1, 1))
+    monkeypatch.setattr(simulation.member_changes, "is_settled", lambda: False)
+    with pytest.raises(Violation, match="no progress"):
+        simulation._wait_for_membership()
+    assert simulation.schedule.now == expected_wait_s * SECOND
 
 
 @pytest.mark.parametrize("seed", range(1, 3))
