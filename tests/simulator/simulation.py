@@ -33,7 +33,7 @@ process), long polls for watches and leadership, sockets, or the supervisor. Eac
 """
 
 import random
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from zlib import crc32
 
@@ -139,8 +139,6 @@ LOCAL_MESSAGE_MAX_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
-SMALLEST_VALID_APPEND_LIMIT_BYTES = 1_024
-"""The lowest `append_max_bytes` that a real node accepts."""
 FEATURE_LEVEL_TIMEOUT_MS = 120_000
 """The time for the slowest node to hash the largest simulated state.
 
@@ -483,8 +481,14 @@ class Simulation:
             "the membership to match the running nodes",
             MEMBER_CHANGES_TIMEOUT_MS,
             self.member_changes.is_settled,
-            lambda: sum(node.raise_append_limit(SMALLEST_VALID_APPEND_LIMIT_BYTES) for node in self.nodes.values()) > 0,
+            self._raise_invalid_append_limits,
         )
+
+    def _raise_invalid_append_limits(self):
+        """Raise `append_max_bytes` to the lowest value that a real node accepts. Returns whether any node had less."""
+        (setting,) = (field for field in fields(self.settings.config) if field.name == "append_max_bytes")
+        were_raised = [node.raise_append_limit(setting.metadata["low"]) for node in self.nodes.values()]
+        return any(were_raised)
 
     def _wait_for_watches(self, description, timeout_ms, is_condition_met, read_watch_revisions):
         """Like `_wait_for`, but the timeout restarts while watches catch up through overflowing send queues."""

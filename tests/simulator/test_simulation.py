@@ -98,7 +98,10 @@ def test_node_slowed_by_tiny_appends_joins_with_a_valid_limit(monkeypatch):
     monkeypatch.setattr("tests.simulator.simulation.MEMBER_CHANGES_TIMEOUT_MS", 10_000)
     simulation = Simulation(Options(3102074, 3))
     simulation.run()
-    assert 5 in {node.node_id for node in simulation.members}
+    slow_node_id = 5
+    assert slow_node_id in {node.node_id for node in simulation.members}
+    final_limit = simulation.nodes[slow_node_id]._config.append_max_bytes
+    assert final_limit > simulation.settings.config.append_max_bytes, "the seed no longer needs the second wait"
 
 
 @pytest.mark.parametrize(("append_max_bytes", "expected_wait_s"), [(300, 120), (1_024, 60)])
