@@ -35,6 +35,7 @@ from danube_raft.client.core.keyring import CurveKey, HandshakeFailure, Keyring
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS
 from danube_raft.client.core.shield import run_shielded
+from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
 from danube_raft.net import enable_keepalive, ipc_url, is_ip_address, is_unix_endpoint, resolve_in_background
 
@@ -115,7 +116,7 @@ class ForkGuard:
 
 def open_context() -> zmq.Context[Any]:
     """Open the ZeroMQ context for all sockets of a store."""
-    context: zmq.Context[Any] = zmq.Context()
+    context = SignalSafeContext()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
     # When an unclosed context is garbage-collected, it must close its sockets, or it waits for them forever. pyzmq
     # tracks them with weak references, which are already cleared if the sockets are collected together with the
@@ -224,7 +225,7 @@ class Link:
         self.monitor.open(context, zmq.PULL)
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
         try:
-            self.socket.monitor(monitor_address, _CONNECTION_LOST_EVENTS)
+            retry_on_eintr(self.socket.monitor, monitor_address, _CONNECTION_LOST_EVENTS)
             self.monitor.connect(monitor_address)
         except zmq.ZMQError as error:
             raise _socket_limit_error(error) from None

@@ -22,6 +22,8 @@ import time
 
 import zmq
 
+from danube_raft.eintr import SignalSafeContext, retry_on_eintr
+
 PROBE_TIMEOUT_S = 0.2
 """How long to wait for each response. It can be short, because the port has just accepted a connection."""
 HANDSHAKE_FAILED_EVENTS = (
@@ -87,13 +89,13 @@ def _probe_unencrypted(connection: socket.socket, timeout_s: float) -> PortState
 
 
 def _probe_encrypted(address: str, server_key: bytes, timeout_s: float) -> PortState:
-    with zmq.Context() as context, context.socket(zmq.DEALER) as probe_socket:
+    with SignalSafeContext() as context, context.socket(zmq.DEALER) as probe_socket:
         probe_socket.linger = 0
         probe_socket.ipv6 = address.startswith("[")
         probe_socket.curve_publickey, probe_socket.curve_secretkey = zmq.curve_keypair()
         probe_socket.curve_serverkey = server_key
         events = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CONNECT_RETRIED
-        with probe_socket.get_monitor_socket(events) as monitor:
+        with retry_on_eintr(probe_socket.get_monitor_socket, events) as monitor:
             probe_socket.connect(f"tcp://{address}")
             has_event = monitor.poll(round(1_000 * timeout_s))
             event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder) if has_event else None

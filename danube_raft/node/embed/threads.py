@@ -22,6 +22,7 @@ from typing import Any, cast
 import zmq
 
 from danube_raft.config import Config
+from danube_raft.eintr import SignalSafeContext
 from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.embed.log_queue import LogQueue
@@ -165,7 +166,7 @@ class ThreadedNode:
         log_queue.attach_thread()
         endpoints: dict[str, Endpoint] = {}
         edge_address = inproc_address(f"node-{boot.identity.node_id}")
-        network_zmq_context: zmq.Context[Any] = zmq.Context()
+        network_zmq_context = SignalSafeContext()
         try:
             with _HANDLER_BUILD_LOCK:
                 handler = build_handler(

@@ -19,6 +19,7 @@ import zmq
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_address, split_listen_address
 from danube_raft.config.addresses import local_socket_path
+from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.net import (
     can_bind_ipv6,
@@ -136,7 +137,7 @@ def rebind(socket: zmq.Socket[bytes], address: str) -> None:
     messages are pending than the port's queue can hold, libzmq aborts the process that reads them.
     """
     # Unbinding also closes the accepted connections.
-    socket.unbind(address)
+    retry_on_eintr(socket.unbind, address)
     deadline = time.monotonic() + UNBIND_TIMEOUT_S
     while True:
         try:
@@ -278,7 +279,9 @@ class ConnectionCounter:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
         # Unbounded, because a full queue would block the I/O thread that serves the port.
         self.socket.rcvhwm = 0
-        port.monitor("inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED)
+        retry_on_eintr(
+            port.monitor, "inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
+        )
         self.socket.connect("inproc://connections")
         self._open_descriptors: set[int] = set()
         self._counters = counters

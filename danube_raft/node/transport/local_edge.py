@@ -15,6 +15,7 @@ from typing import Any
 
 import zmq
 
+from danube_raft.eintr import SignalSafeContext
 from danube_raft.errors import Fatal
 from danube_raft.storage.files import disk_error
 from danube_raft.wire import local
@@ -39,7 +40,7 @@ def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]
     would be the same in every process, and therefore predictable.
     """
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4)))
-    return zmq.Context(io_threads=io_threads)
+    return SignalSafeContext(io_threads=io_threads)
 
 
 def close_context(context: zmq.Context[Any]) -> None:

@@ -28,6 +28,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
+from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials
@@ -173,7 +174,7 @@ class NodeLink:
         # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
         self._socket.immediate = True
         self._socket.reconnect_ivl = RECONNECT_INTERVAL_MS
-        self._monitor_socket = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+        self._monitor_socket = retry_on_eintr(self._socket.get_monitor_socket, zmq.EVENT_DISCONNECTED)
         if keys is not None:
             set_credentials(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
         self._socket.connect(address)

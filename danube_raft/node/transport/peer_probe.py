@@ -14,6 +14,7 @@ from typing import Any
 import zmq
 
 from danube_raft.config import Config
+from danube_raft.eintr import retry_on_eintr
 from danube_raft.net import is_ip_address, resolve_in_background
 from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
 from danube_raft.node.transport.authenticator import set_credentials
@@ -130,7 +131,7 @@ class ProbeSocket:
         return routing_ids
 
     def _disconnect(self, address: str) -> None:
-        self.socket.disconnect(f"tcp://{self._connections.pop(address)[0]}")
+        retry_on_eintr(self.socket.disconnect, f"tcp://{self._connections.pop(address)[0]}")
 
 
 def probe_seeds(config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:

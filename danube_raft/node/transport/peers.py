@@ -17,6 +17,7 @@ from typing import Any
 import zmq
 
 from danube_raft.config import Config
+from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, resolve_in_background
 from danube_raft.node.handler import (
@@ -91,7 +92,7 @@ class _Dealer:
     def connect_to(self, ip_address: str) -> None:
         """Connect to this address, and disconnect from the previous one."""
         for endpoint in self._endpoints:
-            self.socket.disconnect(endpoint)
+            retry_on_eintr(self.socket.disconnect, endpoint)
         self._endpoints = connect(self.socket, ip_address, *self._credentials)
 
     def try_send(self, message: ToPeer) -> int:
@@ -133,7 +134,7 @@ class _Link:
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
         # events, but a PAIR could monitor only one link.
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
-        self.control.socket.monitor(monitor_address, zmq.EVENT_CONNECT_RETRIED)
+        retry_on_eintr(self.control.socket.monitor, monitor_address, zmq.EVENT_CONNECT_RETRIED)
         monitor_socket.connect(monitor_address)
 
     @property

@@ -1,0 +1,85 @@
+"""A signal whose handler returns, such as a profiler's, neither fails a ZeroMQ call nor leaks a context.
+
+Few signals arrive during a system call, so each test repeats its operation under a fast timer.
+"""
+
+import operator
+import signal
+import socket
+from contextlib import contextmanager
+
+import pytest
+import zmq
+from interrupts import Alarm, assert_no_leaks
+
+from danube_raft.client.core import link
+from danube_raft.client.core.keyring import Keyring
+from danube_raft.eintr import retry_on_eintr
+from danube_raft.node.transport import local_edge
+
+SIGNAL_INTERVAL_S = 0.000_05
+
+
+@contextmanager
+def alarm_timer(handler=operator.is_, interval_s=SIGNAL_INTERVAL_S):
+    """Send SIGALRM periodically. The default handler is a builtin, because a Python function could nest endlessly."""
+    previous_handler = signal.signal(signal.SIGALRM, handler)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, interval_s, interval_s)
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous_handler)
+
+
+@pytest.fixture
+def refusing_address():
+    with socket.socket() as reservation:
+        reservation.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reservation.getsockname()[1]}"
+
+
+def test_link_opened_under_signals_reports_refused_connection(refusing_address):
+    keyring = Keyring(key_file="")
+    with link.open_context() as context, alarm_timer():
+        for _ in range(2_000):
+            connection = link.Link(context, refusing_address, keyring)
+            connection.wait_connected(link.now_ms() + 30_000)
+            assert connection.is_lost
+            connection.close()
+
+
+def test_disconnect_is_retried_after_signal_but_not_after_error(refusing_address):
+    url = f"tcp://{refusing_address}"
+    with link.open_context() as context, link.open_dealer(context, None) as dealer, alarm_timer():
+        for _ in range(2_000):
+            dealer.connect(url)
+            # This empties the socket's command queue. A system call that finds a command is never interrupted.
+            dealer.getsockopt(zmq.EVENTS)
+            retry_on_eintr(dealer.disconnect, url)
+        with pytest.raises(zmq.ZMQError, match="No such file"):
+            retry_on_eintr(dealer.disconnect, url)
+
+
+@pytest.mark.parametrize("open_context", [link.open_context, local_edge.open_context], ids=["client", "node"])
+def test_context_closed_under_signals_leaks_nothing(open_context):
+    with assert_no_leaks(), alarm_timer():
+        for _ in range(50):
+            with open_context() as context:
+                context.socket(zmq.DEALER).close()
+
+
+def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(refusing_address):
+    def interrupt_term(_, frame):
+        if frame.f_code.co_name == "term":
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            raise Alarm
+
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    with assert_no_leaks(), link.open_context() as context:
+        dealer = context.socket(zmq.DEALER)
+        dealer.connect(f"tcp://{refusing_address}")
+        dealer.send(b"keeps the socket lingering")
+        with pytest.raises(Alarm), alarm_timer(interrupt_term, 0.01):
+            context.destroy(linger=1_000)
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == signal_mask
