@@ -1,4 +1,4 @@
-"""Protects the ZeroMQ calls that pyzmq does not retry when a signal interrupts them (EINTR).
+"""Protects the ZeroMQ calls that pyzmq does not resume correctly when a signal interrupts them (EINTR).
 
 Any signal with a handler can interrupt a call, in any thread, and even if the call does not block.
 """
@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import errno
+import select
+import sys
+import time
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 import zmq
 
@@ -32,7 +35,9 @@ class SignalSafeContext(zmq.Context[zmq.Socket[bytes]]):
 
     def term(self) -> None:
         """Terminate with signals blocked in this thread, because pyzmq abandons the context after EINTR."""
-        if not hasattr(_signal, "pthread_sigmask"):  # Windows
+        # Windows has no signal masks. During interpreter shutdown, a stopped thread may hold a socket forever, and
+        # SIGTERM must still work.
+        if not hasattr(_signal, "pthread_sigmask") or sys.is_finalizing():
             super().term()
             return
         # `signal` wraps these functions in Python code, where a handler could raise before the mask is restored.
@@ -43,3 +48,23 @@ class SignalSafeContext(zmq.Context[zmq.Socket[bytes]]):
             super().term()
         finally:
             restore_mask()
+
+
+class SignalSafePoller(zmq.Poller):
+    """A poller whose timeout is exact. After EINTR, pyzmq counts the elapsed time in whole seconds.
+
+    Plain descriptors may be registered only for POLLIN.
+    """
+
+    def poll(self, timeout: int | None = None) -> list[tuple[Any, int]]:
+        """Wait at most `timeout` milliseconds, and return the sockets that are ready, with their flags."""
+        if timeout is None or timeout <= 0 or not self.sockets or not hasattr(select, "poll"):
+            return super().poll(timeout)
+        deadline = time.monotonic() + timeout / 1000
+        descriptors = select.poll()
+        for socket, _ in self.sockets:
+            descriptors.register(socket if isinstance(socket, int) else socket.getsockopt(zmq.FD), select.POLLIN)
+        # A ZeroMQ descriptor becomes readable on any change of its socket, and ZeroMQ's own poll re-arms it.
+        while not (ready_sockets := super().poll(0)) and (remaining_s := deadline - time.monotonic()) > 0:
+            descriptors.poll(1000 * remaining_s)
+        return ready_sockets

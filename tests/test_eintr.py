@@ -1,12 +1,19 @@
-"""A signal whose handler returns, such as a profiler's, neither fails a ZeroMQ call nor leaks a context.
+"""A signal whose handler returns, such as a profiler's, causes no error, no leak and no wrong timeout.
 
 Few signals arrive during a system call, so each test repeats its operation under a fast timer.
 """
 
 import operator
+import os
 import signal
 import socket
+import statistics
+import subprocess
+import sys
+import time
 from contextlib import contextmanager
+from functools import wraps
+from pathlib import Path
 
 import pytest
 import zmq
@@ -14,22 +21,35 @@ from interrupts import Alarm, assert_no_leaks
 
 from danube_raft.client.core import link
 from danube_raft.client.core.keyring import Keyring
+from danube_raft.client.core.poller import new_poller
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.node.transport import local_edge
 
 SIGNAL_INTERVAL_S = 0.000_05
+TIMEOUT_S = 240
+
+
+def run_in_subprocess(test):
+    """Isolate a test, because one of pytest's threads could receive the last signal after the handler is removed."""
+
+    @wraps(test)
+    def run(**arguments):
+        code = f"import runpy; runpy.run_path({__file__!r})[{test.__name__!r}].__wrapped__(**{arguments!r})"
+        environment = os.environ | {"PYTHONPATH": str(Path(__file__).parent / "support")}
+        subprocess.run([sys.executable, "-c", code], env=environment, timeout=TIMEOUT_S, check=True)
+
+    return run
 
 
 @contextmanager
 def alarm_timer(handler=operator.is_, interval_s=SIGNAL_INTERVAL_S):
     """Send SIGALRM periodically. The default handler is a builtin, because a Python function could nest endlessly."""
-    previous_handler = signal.signal(signal.SIGALRM, handler)
+    signal.signal(signal.SIGALRM, handler)
     try:
         signal.setitimer(signal.ITIMER_REAL, interval_s, interval_s)
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous_handler)
 
 
 @pytest.fixture
@@ -39,6 +59,7 @@ def refusing_address():
         yield f"127.0.0.1:{reservation.getsockname()[1]}"
 
 
+@run_in_subprocess
 def test_link_opened_under_signals_reports_refused_connection(refusing_address):
     keyring = Keyring(key_file="")
     with link.open_context() as context, alarm_timer():
@@ -49,6 +70,7 @@ def test_link_opened_under_signals_reports_refused_connection(refusing_address):
             connection.close()
 
 
+@run_in_subprocess
 def test_disconnect_is_retried_after_signal_but_not_after_error(refusing_address):
     url = f"tcp://{refusing_address}"
     with link.open_context() as context, link.open_dealer(context, None) as dealer, alarm_timer():
@@ -61,14 +83,17 @@ def test_disconnect_is_retried_after_signal_but_not_after_error(refusing_address
             retry_on_eintr(dealer.disconnect, url)
 
 
-@pytest.mark.parametrize("open_context", [link.open_context, local_edge.open_context], ids=["client", "node"])
-def test_context_closed_under_signals_leaks_nothing(open_context):
+@pytest.mark.parametrize("owner", ["client", "node"])
+@run_in_subprocess
+def test_context_closed_under_signals_leaks_nothing(owner):
+    open_context = link.open_context if owner == "client" else local_edge.open_context
     with assert_no_leaks(), alarm_timer():
         for _ in range(50):
             with open_context() as context:
                 context.socket(zmq.DEALER).close()
 
 
+@run_in_subprocess
 def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(refusing_address):
     def interrupt_term(_, frame):
         if frame.f_code.co_name == "term":
@@ -83,3 +108,18 @@ def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(refusing_ad
         with pytest.raises(Alarm), alarm_timer(interrupt_term, 0.01):
             context.destroy(linger=1_000)
     assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == signal_mask
+
+
+@run_in_subprocess
+def test_poll_under_signals_times_out_neither_early_nor_late():
+    """The polls span more than a second, because pyzmq would return whenever the clock reaches a whole second."""
+    durations_s = []
+    with link.open_context() as context, link.open_dealer(context, None) as dealer, alarm_timer(interval_s=0.001):
+        poller = new_poller()
+        poller.register(dealer, zmq.POLLIN)
+        for _ in range(21):
+            started_at = time.monotonic()
+            assert poller.poll(50) == []
+            durations_s.append(time.monotonic() - started_at)
+    assert min(durations_s) >= 0.049
+    assert statistics.median(durations_s) < 0.8

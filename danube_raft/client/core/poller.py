@@ -13,6 +13,8 @@ import sys
 
 import zmq
 
+from danube_raft.eintr import SignalSafePoller
+
 
 def has_greenlets() -> bool:
     """Whether gevent has patched the standard library."""
@@ -23,7 +25,7 @@ def has_greenlets() -> bool:
 def new_poller() -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
     if not has_greenlets():
-        return zmq.Poller()
+        return SignalSafePoller()
     from zmq import green  # noqa: PLC0415 -- it needs gevent
 
     return green.Poller()

@@ -22,6 +22,7 @@ import time
 
 import zmq
 
+from danube_raft.client.core.poller import new_poller
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 
 PROBE_TIMEOUT_S = 0.2
@@ -97,7 +98,9 @@ def _probe_encrypted(address: str, server_key: bytes, timeout_s: float) -> PortS
         events = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CONNECT_RETRIED
         with retry_on_eintr(probe_socket.get_monitor_socket, events) as monitor:
             probe_socket.connect(f"tcp://{address}")
-            has_event = monitor.poll(round(1_000 * timeout_s))
+            poller = new_poller()
+            poller.register(monitor, zmq.POLLIN)
+            has_event = bool(poller.poll(round(1_000 * timeout_s)))
             event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder) if has_event else None
             probe_socket.disable_monitor()
     if event is None:
