@@ -78,7 +78,8 @@ def _render_metrics() -> Iterator[str]:
     yield (
         "A node serves these metrics at `/metrics` on its `health_listen` address and on its etcd port. Counters reset "
         "when their process restarts, and the metrics that a process reports are absent while it is down. The backup "
-        f"metrics require `backup_dir`, and the `{metrics.METRIC_PREFIX}etcd_*` metrics require the etcd port."
+        f"metrics require `backup_dir`, and the `{metrics.METRIC_PREFIX}etcd_*` metrics require the etcd port. "
+        "Each process reports its values once a second, and the etcd port caches them for another second."
     )
     yield (
         "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds "

@@ -167,7 +167,10 @@ def test_probes_match_etcd_while_waiting_healthy_and_without_quorum(tmp_path):
         for pair in (ours, etcd):
             pair.start("b")
         compare_probes(200, PROBES)
-        assert "\netcd_server_has_leader 1" in ours.metrics.request("/metrics")[1]
+        # Each process reports once a second, so the metrics lag behind the probes.
+        ours.members[0].wait_for(
+            lambda: "\netcd_server_has_leader 1" in ours.metrics.request("/metrics")[1], "the metrics to show a leader"
+        )
         for pair in (ours, etcd):
             pair.members[1].process.kill()
         for pair in (ours, etcd):
