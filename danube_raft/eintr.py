@@ -21,7 +21,10 @@ Args = TypeVarTuple("Args")
 
 
 def retry_on_eintr(function: Callable[[*Args], T], *args: *Args) -> T:
-    """Call a socket's `monitor`, `get_monitor_socket`, `unbind` or `disconnect`. An interrupted call has no effect."""
+    """Return `function(*args)`, and retry the call if a signal interrupts it.
+
+    Use it for a socket's `monitor`, `get_monitor_socket`, `unbind` and `disconnect`, which have no effect after EINTR.
+    """
     while True:
         try:
             return function(*args)

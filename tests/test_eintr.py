@@ -6,7 +6,6 @@ Few signals arrive during a system call, so each test repeats its operation unde
 import operator
 import os
 import signal
-import socket
 import statistics
 import subprocess
 import sys
@@ -18,6 +17,7 @@ from pathlib import Path
 import pytest
 import zmq
 from interrupts import Alarm, assert_no_leaks
+from ports import free_ports
 
 from danube_raft.client.core import link
 from danube_raft.client.core.keyring import Keyring
@@ -53,26 +53,24 @@ def alarm_timer(handler=operator.is_, interval_s=SIGNAL_INTERVAL_S):
 
 
 @pytest.fixture
-def refusing_address():
-    with socket.socket() as reservation:
-        reservation.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{reservation.getsockname()[1]}"
+def unused_address():
+    return f"127.0.0.1:{free_ports(1)[0]}"
 
 
 @run_in_subprocess
-def test_link_opened_under_signals_reports_refused_connection(refusing_address):
+def test_link_opened_under_signals_reports_refused_connection(unused_address):
     keyring = Keyring(key_file="")
     with link.open_context() as context, alarm_timer():
         for _ in range(2_000):
-            connection = link.Link(context, refusing_address, keyring)
+            connection = link.Link(context, unused_address, keyring)
             connection.wait_connected(link.now_ms() + 30_000)
             assert connection.is_lost
             connection.close()
 
 
 @run_in_subprocess
-def test_disconnect_is_retried_after_signal_but_not_after_error(refusing_address):
-    url = f"tcp://{refusing_address}"
+def test_disconnect_is_retried_after_signal_but_not_after_error(unused_address):
+    url = f"tcp://{unused_address}"
     with link.open_context() as context, link.open_dealer(context, None) as dealer, alarm_timer():
         for _ in range(2_000):
             dealer.connect(url)
@@ -94,7 +92,7 @@ def test_context_closed_under_signals_leaks_nothing(owner):
 
 
 @run_in_subprocess
-def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(refusing_address):
+def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(unused_address):
     def interrupt_term(_, frame):
         if frame.f_code.co_name == "term":
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -103,7 +101,7 @@ def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(refusing_ad
     signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     with assert_no_leaks(), link.open_context() as context:
         dealer = context.socket(zmq.DEALER)
-        dealer.connect(f"tcp://{refusing_address}")
+        dealer.connect(f"tcp://{unused_address}")
         dealer.send(b"keeps the socket lingering")
         with pytest.raises(Alarm), alarm_timer(interrupt_term, 0.01):
             context.destroy(linger=1_000)

@@ -15,6 +15,7 @@ LINUX_ONLY_NAMES = {
     "time": "CLOCK_BOOTTIME",
 }
 POSIX_ONLY_NAMES = {
+    "_signal": "SIG_BLOCK SIG_SETMASK pthread_sigmask",
     "asyncio": "new_event_loop",  # its loop has no `add_reader`
     "os": "O_CLOEXEC O_DIRECTORY O_NOCTTY chown fork getpgrp geteuid getuid killpg mkfifo nice "
     "register_at_fork set_blocking statvfs sysconf tcgetpgrp uname waitstatus_to_exitcode",
