@@ -168,16 +168,6 @@ class NodeLink:
         """An overflow connection for the watches that exceed this connection's limit."""
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
-        self._socket = self._context.socket(zmq.DEALER)
-        self._socket.linger = 0
-        self._socket.rcvhwm, self._socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
-        # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
-        self._socket.immediate = True
-        self._socket.reconnect_ivl = RECONNECT_INTERVAL_MS
-        self._monitor_socket = retry_on_eintr(self._socket.get_monitor_socket, zmq.EVENT_DISCONNECTED)
-        if keys is not None:
-            set_credentials(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
-        self._socket.connect(address)
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes]] = {}
         """By id: the callback for the response, when the response counts as lost, and the user."""
@@ -199,13 +189,10 @@ class NodeLink:
         """Sends the held writes when the batch window closes."""
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
-        self._poll_items = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
-        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
-        self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
-        # A ZeroMQ descriptor signals nothing until its socket has been found empty.
-        self._handle_disconnects()
+        self._open_socket()
+        self._connect()
 
     # ---------------------------------------------------------------- requests
 
@@ -349,6 +336,45 @@ class NodeLink:
 
     # ---------------------------------------------------------------- the socket
 
+    def _open_socket(self) -> None:
+        socket = self._context.socket(zmq.DEALER)
+        socket.linger = 0
+        socket.rcvhwm, socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
+        # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
+        socket.immediate = True
+        socket.reconnect_ivl = RECONNECT_INTERVAL_MS
+        if (keys := self._node_keys) is not None:
+            set_credentials(socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
+        self._monitor_socket = retry_on_eintr(socket.get_monitor_socket, zmq.EVENT_DISCONNECTED)
+        self._socket, self._poll_items = socket, [(socket, zmq.POLLIN)]
+        self._loop.add_reader(int(socket.getsockopt(zmq.FD)), self._receive)
+        self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
+        # A ZeroMQ descriptor signals nothing until its socket has been found empty.
+        self._monitor_socket.poll(0)
+
+    def _connect(self) -> None:
+        if not self._socket.closed:
+            self._socket.connect(self._address)
+            self._receive()
+
+    def _close_socket(self, socket: zmq.Socket[bytes], monitor_socket: zmq.Socket[bytes]) -> None:
+        self._loop.remove_reader(int(socket.getsockopt(zmq.FD)))
+        self._loop.remove_reader(int(monitor_socket.getsockopt(zmq.FD)))
+        socket.disable_monitor()
+        monitor_socket.close()
+        socket.close()
+
+    def _replace_socket(self) -> None:
+        """Reconnect with a new socket, because libzmq never reconnects after it has failed to allocate a frame."""
+        old_sockets = self._socket, self._monitor_socket
+        try:
+            self._open_socket()
+        except zmq.ZMQError as error:
+            log.warning("cannot open a new socket to the kv-server: %s; keeping the old socket", error)
+            return
+        self._close_socket(*old_sockets)
+        self._loop.call_later(RECONNECT_INTERVAL_MS / 1_000, self._connect)
+
     def _send_batch(self) -> None:
         if self._socket.closed:
             return
@@ -435,6 +461,7 @@ class NodeLink:
     def _handle_disconnects(self) -> None:
         while self._monitor_socket.poll(0):
             recv_monitor_message(self._monitor_socket, zmq.NOBLOCK)
+            self._replace_socket()
             pending_requests, self._pending_requests = self._pending_requests, {}
             watches, self._watches = self._watches, {}
             self._send_queues.clear()
@@ -464,8 +491,5 @@ class NodeLink:
         if self._overflow_link is not None:
             self._overflow_link.close()
         self._timeout_sweep_timer.cancel()
-        self._loop.remove_reader(int(self._socket.getsockopt(zmq.FD)))
-        self._loop.remove_reader(int(self._monitor_socket.getsockopt(zmq.FD)))
-        self._socket.disable_monitor()
-        self._socket.close()
+        self._close_socket(self._socket, self._monitor_socket)
         self._context.destroy(linger=0)

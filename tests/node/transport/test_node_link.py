@@ -10,7 +10,7 @@ import zmq.asyncio
 from danube_raft.config import Config
 from danube_raft.node.transport import node_link
 from danube_raft.wire import codec
-from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, REQUEST_ID, TIMEOUT_MS, VERSION
 
 
 class AbsentNode:
@@ -44,6 +44,12 @@ class AbsentNode:
         while len(received) < count:
             received += codec.unpack_stream((await asyncio.wait_for(self._socket.recv_multipart(), 20))[-1])
         return received
+
+    async def respond(self, result):
+        """Wait for a frame with one request, and respond to it."""
+        *envelope, body = await asyncio.wait_for(self._socket.recv_multipart(), 20)
+        (request,) = codec.unpack_stream(body)
+        await self._socket.send_multipart([*envelope, pack_reply(request[REQUEST_ID], 1, result)])
 
 
 @pytest.fixture
@@ -94,6 +100,22 @@ async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address
         for key in keys:
             node.put(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
+
+
+async def test_link_reconnects_after_libzmq_drops_a_response(address, monkeypatch):
+    """libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
+    context = zmq.Context()
+    context.setsockopt(zmq.MAXMSGSIZE, 1_000)
+    monkeypatch.setattr(node_link, "open_context", lambda **_: context)
+    with AbsentNode(address) as node:
+        await node.start(0)
+        for _ in range(3):
+            node.put("large")
+            await node.respond(bytes(2_000))
+            assert await node.reply() == node_link.CONNECTION_LOST_REPLY
+            node.put("small")
+            await node.respond(b"result")
+            assert (await node.reply())[REPLY_RESULT] == b"result"
 
 
 REQUEST_IDS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63)
