@@ -23,7 +23,7 @@ import sys
 
 from danube_raft.errors import Fatal, OutOfMemory
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import ETCD, SUPERVISOR
+from danube_raft.node.handler import CONSENSUS, ETCD, SUPERVISOR
 from danube_raft.node.system import logs
 from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
@@ -93,8 +93,9 @@ def run(process_name: str, boot: Boot) -> int:
         )
         gc.collect()
         _freeze_heap()
+        keep_alive_edge = "" if process_name == CONSENSUS else CONSENSUS
         try:
-            Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),)).run()
+            Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),), keep_alive_edge=keep_alive_edge).run()
         except Exception:
             # A second error must not mask the first.
             with contextlib.suppress(Fatal):

@@ -1,8 +1,8 @@
 """The messages between the processes of one node.
 
-A frame is `[boot epoch, [kind, field…], …]` in MessagePack. It carries one or more messages, because most of the cost
-is per frame. The receiving edge drops frames with a different boot epoch, which were sent before a restart. Edges
-deliver messages reliably and in order (`node/transport/local_edge.py`).
+A frame is `[boot epoch, frame number, [kind, field…], …]` in MessagePack. It carries any number of messages, because
+most of the cost is per frame. The receiving edge drops frames with a different boot epoch, which were sent before a
+restart. Edges deliver messages in order and without gaps (`node/transport/local_edge.py`).
 
 The edges are unbounded. Instead, settings limit the data in flight at each stage to 64 MiB. If too many commands are
 waiting, the kv-server rejects new commands. If too many writes are not yet durable, a leader rejects batches, and a
@@ -565,12 +565,13 @@ _BUILDERS_FOR_NESTED_FIELDS: dict[type, Callable[..., Message]] = {
 _MESSAGE_BUILDERS: list[Callable[..., Message]] = [_BUILDERS_FOR_NESTED_FIELDS.get(cls, cls) for cls in KINDS]
 
 
-def pack(boot_epoch: int, messages: Sequence[Message]) -> bytes:
+def pack(boot_epoch: int, messages: Sequence[Message], frame_number: int = 0) -> bytes:
     """Pack messages into one frame."""
-    return codec.pack((boot_epoch, *[(_TYPE_CODE_BY_CLASS[type(message)], *message) for message in messages]))
+    arrays = [(_TYPE_CODE_BY_CLASS[type(message)], *message) for message in messages]
+    return codec.pack((boot_epoch, frame_number, *arrays))
 
 
-def unpack(frame: bytes) -> tuple[int, list[Message]]:
-    """Unpack a frame into the boot epoch of its sender, and its messages."""
-    boot_epoch, *messages = codec.unpack_with_maps(frame)
-    return boot_epoch, [_MESSAGE_BUILDERS[kind](*fields) for kind, *fields in messages]
+def unpack(frame: bytes) -> tuple[int, list[Message], int]:
+    """Unpack a frame into the boot epoch of its sender, its messages and its frame number."""
+    boot_epoch, frame_number, *messages = codec.unpack_with_maps(frame)
+    return boot_epoch, [_MESSAGE_BUILDERS[kind](*fields) for kind, *fields in messages], frame_number

@@ -1,13 +1,29 @@
 """A real node under a resource limit on its memory."""
 
 import pytest
-from real_node import RealNode, until
+from real_node import PROCESSES, RealNode, until
 
 from danube_raft.config import MIB
 from danube_raft.errors import NoSpace, Rejected
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 
 VALUE = "v" * 1_000_000
+FRAME_LIMIT_HOOK = """
+import sys
+
+if {process_name!r} in sys.orig_argv:
+    import zmq
+    from danube_raft.node.transport import local_edge
+
+    bind_or_connect = local_edge.bind_or_connect
+
+    def limit_frames(socket, *arguments):
+        socket.setsockopt(zmq.MAXMSGSIZE, 500_000)
+        bind_or_connect(socket, *arguments)
+
+    local_edge.bind_or_connect = limit_frames
+"""
+"""A sitecustomize module. libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
 
 
 class LimitedNode(RealNode):
@@ -54,6 +70,7 @@ def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
         node.spawn()
 
         def is_named_to_clients():
+            assert node.process.poll() is None, node.log_path.read_text()
             with pytest.raises(Rejected) as rejection, node.store(timeout_ms=1_000) as client:
                 client.count("/fill/")
             return "out of memory" in rejection.value.message
@@ -69,3 +86,18 @@ def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
         node.limit_mib = 1_024
         node.start()
         assert store.delete_prefix("/fill/") == 110
+
+
+@pytest.mark.parametrize("process_name", PROCESSES)
+def test_dropped_local_frame_is_reported_as_out_of_memory(tmp_path, process_name):
+    hook = tmp_path / "sitecustomize.py"
+    hook.write_text(FRAME_LIMIT_HOOK.format(process_name=process_name))
+    node = LimitedNode(tmp_path / "data")
+    node.environment["PYTHONPATH"] = str(tmp_path)
+    with node, node.store(timeout_ms=40_000) as store:
+        store.put("/small", 1)
+        hook.unlink()
+        store.put("/large", VALUE)
+        until(lambda: node.count_in_log("restarting the core processes"), "the restart")
+        assert node.count_in_log("probably out of memory: ZeroMQ closed a connection"), node.log_path.read_text()
+        assert (store.get("/small").value, store.get("/large").value) == (1, VALUE)

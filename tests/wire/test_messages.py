@@ -87,7 +87,7 @@ LOCAL_MESSAGES = [
 
 def test_every_local_message_round_trips():
     assert [type(message) for message in LOCAL_MESSAGES] == list(local.KINDS)
-    assert local.unpack(local.pack(5, LOCAL_MESSAGES)) == (5, LOCAL_MESSAGES)
+    assert local.unpack(local.pack(5, LOCAL_MESSAGES, 7)) == (5, LOCAL_MESSAGES, 7)
 
 
 @pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)

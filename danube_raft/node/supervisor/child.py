@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 
 from danube_raft.errors import DanubeRaftError, Fatal, code_name
 from danube_raft.node.supervisor.view import ProcessView
-from danube_raft.node.transport.local_edge import LocalEdge
+from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
 
 EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
@@ -103,3 +103,9 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
 def find_crashed_child(children: Sequence[Child]) -> Child | None:
     """Return a process that exited without an error report, which indicates a bug."""
     return next((child for child in children if child.describe_exit() and child.error is None), None)
+
+
+def is_lost_connection_the_only_failure(children: Sequence[Child]) -> bool:
+    """Whether every process that has failed or exited reported a lost connection, so that no exit explains the loss."""
+    errors = [child.error for child in children if child.describe_exit() or child.error]
+    return all(error is not None and error.message == CONNECTION_LOST_MESSAGE for error in errors)

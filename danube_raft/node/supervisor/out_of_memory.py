@@ -4,6 +4,8 @@ MemoryError      the process exits with the code of `OutOfMemory`, because sendi
 OOM killer       the process was killed by SIGKILL, and the kernel has just counted an OOM kill
 native library   libzmq and RocksDB abort if an allocation fails, which happens under a resource limit. An abort can
                  have other causes, so the report says "probably"
+lost connection  libzmq closes a connection if it cannot allocate an incoming frame. Under a resource limit, that is
+                 the probable cause if the processes lost a connection and none of them failed otherwise
 """
 
 from __future__ import annotations
@@ -44,6 +46,15 @@ class OutOfMemoryDetector:
             cause = "probably out of memory: a library aborted"
         else:
             return None
+        return self._build_error(cause)
+
+    def diagnose_lost_connection(self) -> OutOfMemory | None:
+        """Return the error for a connection that closed between two running processes, if memory may be the cause."""
+        if not read_resource_limits():
+            return None
+        return self._build_error("probably out of memory: ZeroMQ closed a connection between the node's processes")
+
+    def _build_error(self, cause: str) -> OutOfMemory:
         limit = self._system_memory.read_limit()
         limit_text = "" if limit is None else f", at a memory limit of {limit.limit_bytes // MIB} MiB ({limit.source})"
         return OutOfMemory(f"{cause}{limit_text}; {OUT_OF_MEMORY_REMEDY}")

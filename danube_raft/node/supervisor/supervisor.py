@@ -37,6 +37,7 @@ from danube_raft.node.supervisor.child import (
     Child,
     find_crashed_child,
     find_root_cause,
+    is_lost_connection_the_only_failure,
     is_root_cause,
 )
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
@@ -310,6 +311,8 @@ class Supervisor:
             remaining_ms = deadline - monotonic_ms()
             if root_cause is not None or remaining_ms <= 0:
                 failed_child = root_cause or find_crashed_child(self._children) or exited_child
+                if is_lost_connection_the_only_failure(self._children):
+                    failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
                 self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())
                 if isinstance(failed_child.error, errors.OutOfMemory):
                     self._error = failed_child.error

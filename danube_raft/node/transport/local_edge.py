@@ -1,7 +1,15 @@
 """The sockets between the processes of one node: ZeroMQ PAIRs over ipc, or over inproc between threads.
 
-They preserve order and never drop a message. They have no high-water mark, because credits bound the messages in
-flight. Each message carries the boot epoch, and the receiver discards messages from an earlier boot.
+They have no high-water mark, because credits bound the messages in flight. Each frame carries the boot epoch, and the
+receiver discards frames from an earlier boot.
+
+Invariant: the messages received are a prefix of the messages sent. ZeroMQ alone does not guarantee this. If libzmq
+cannot allocate an incoming frame, it closes the connection without an error, and the frames in flight are lost:
+
+- If the binding end closed it, the other end reconnects. Frames are numbered, so `receive` fails at the gap.
+- If the connecting end closed it, the connection stays closed, and `send` fails.
+
+In both cases, the next frame from the connecting end reveals the loss, so the loop sends keep-alives from that end.
 """
 
 from __future__ import annotations
@@ -29,6 +37,7 @@ LOCAL_LINGER_MS = 500
 CLOSE_TIMEOUT_S = 1.0
 LOCAL_RECONNECT_INTERVAL_MS = 5
 """A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
+CONNECTION_LOST_MESSAGE = "lost the connection to another process of this node"
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
@@ -46,11 +55,16 @@ def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]
 def close_context(context: zmq.Context[Any]) -> None:
     """Close the remaining sockets and flush their messages.
 
-    Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung.
+    Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung. That limit does not apply if the process cannot start
+    another thread, for example for lack of memory, because its error report must still be flushed.
     """
     closing_thread = threading.Thread(target=context.destroy, daemon=True)
-    closing_thread.start()
-    closing_thread.join(CLOSE_TIMEOUT_S)
+    try:
+        closing_thread.start()
+    except RuntimeError:
+        context.destroy()
+    else:
+        closing_thread.join(CLOSE_TIMEOUT_S)
 
 
 def bind_or_connect(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
@@ -89,26 +103,36 @@ class LocalEdge:
         self.socket.linger = linger_ms
         self.socket.reconnect_ivl = LOCAL_RECONNECT_INTERVAL_MS
         self._boot_epoch = boot_epoch
+        self._sent_frame_count = self._received_frame_count = 0
         bind_or_connect(self.socket, address, bind)
 
     def receive(self) -> list[local.Message] | None:
-        """Receive the messages of one frame. A frame from another boot epoch yields an empty list."""
+        """Receive the messages of one frame. A frame from another boot epoch yields an empty list.
+
+        Raises Fatal if an earlier frame was lost.
+        """
         try:
             frame = self.socket.recv(zmq.NOBLOCK)
         except zmq.Again:
             return None
-        boot_epoch, messages = local.unpack(frame)
-        return messages if boot_epoch == self._boot_epoch else []
+        boot_epoch, messages, frame_number = local.unpack(frame)
+        if boot_epoch != self._boot_epoch:
+            return []
+        if frame_number != self._received_frame_count:
+            raise Fatal(CONNECTION_LOST_MESSAGE)
+        self._received_frame_count += 1
+        return messages
 
     def send(self, messages: list[local.Message]) -> list[Any]:
         """Send all messages in one frame.
 
-        Raises Fatal if the process at the other end has died; then this boot ends too.
+        Raises Fatal if the connection is closed, usually because the process at the other end has exited.
         """
         try:
-            self.socket.send(local.pack(self._boot_epoch, messages), zmq.NOBLOCK)
+            self.socket.send(local.pack(self._boot_epoch, messages, self._sent_frame_count), zmq.NOBLOCK)
         except zmq.Again:
-            raise Fatal("another process of this node has died") from None
+            raise Fatal(CONNECTION_LOST_MESSAGE) from None
+        self._sent_frame_count += 1
         return []
 
     def close(self) -> None:

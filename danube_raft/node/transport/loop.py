@@ -100,7 +100,10 @@ class Loop:
         config: Config,
         stop_fds: Iterable[int] = (),
         clock: Callable[[], int] = monotonic_ms,
+        keep_alive_edge: str = "",
     ) -> None:
+        """`keep_alive_edge` gets an empty frame with each progress report, to reveal lost frames (`local_edge.py`)."""
+        self._keep_alive_edge = keep_alive_edge
         is_supervised = SUPERVISOR in endpoints
         self._ready_message: Ready | None = Ready(handler.name, os.getpid()) if is_supervised else None
         self._handler = handler
@@ -257,6 +260,9 @@ class Loop:
             self._next_progress_report_at = now + self._progress_interval_ms
             self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
             self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
+            if self._keep_alive_edge:
+                self._edges_to_recheck.add(self._keep_alive_edge)
+                self._endpoints[self._keep_alive_edge].send([])
         self._has_send_failures = False
         if self._handler.outbox:
             self._flush(now)

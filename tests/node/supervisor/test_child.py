@@ -9,15 +9,15 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.errors import DiskFailed, DiskFull, Fatal
+from danube_raft.errors import DiskFailed, DiskFull, Fatal, OutOfMemory
 from danube_raft.node.start import locked_data_dir
 from danube_raft.node.supervisor.child import Child, find_root_cause
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
-from danube_raft.node.transport.local_edge import LocalEdge
+from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
 from danube_raft.wire.local import FailureReport
 
-LOST_CONNECTION = Fatal("another process of this node has died")
+LOST_CONNECTION = Fatal(CONNECTION_LOST_MESSAGE)
 DISK_ERROR = DiskFailed("cannot write the log")
 KILL_SCRIPT = "kill -9 $$"
 EXIT_0_SCRIPT = "exit 0"
@@ -119,6 +119,34 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
         supervisor._describe_root_cause_exit(follower)
         == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
     )
+    supervisor._children.clear()
+
+
+@pytest.mark.parametrize(
+    ("has_limit", "script", "error", "is_out_of_memory"),
+    [
+        (True, KEEP_RUNNING_SCRIPT, None, True),
+        (True, EXIT_FATAL_SCRIPT, LOST_CONNECTION, True),
+        (False, KEEP_RUNNING_SCRIPT, None, False),
+        (True, KEEP_RUNNING_SCRIPT, DISK_ERROR, False),
+        (True, EXIT_FATAL_SCRIPT, Fatal("another cause"), False),
+        (True, EXIT_FATAL_SCRIPT, None, False),
+    ],
+)
+def test_only_unexplained_connection_loss_counts_as_out_of_memory(
+    fakes, supervisor, monkeypatch, has_limit, script, error, is_out_of_memory
+):
+    monkeypatch.setattr("danube_raft.node.supervisor.out_of_memory.read_resource_limits", lambda: has_limit)
+    consensus = fakes.add("consensus", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
+    kv_server = fakes.add("kv-server", script, error)
+    consensus.process.wait()
+    if script != KEEP_RUNNING_SCRIPT:
+        kv_server.process.wait()
+    assert consensus.edge.socket.poll(WAIT_MS)
+    assert error is None or kv_server.edge.socket.poll(WAIT_MS)
+    supervisor._children += fakes.children
+    assert ("probably out of memory" in supervisor._describe_root_cause_exit(consensus)) == is_out_of_memory
+    assert isinstance(supervisor._error, OutOfMemory) == is_out_of_memory
     supervisor._children.clear()
 
 

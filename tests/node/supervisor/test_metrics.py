@@ -42,7 +42,7 @@ class MonitoredNode:
         handlers = (self.node.log, self.node.consensus, self.node.kv)
         for process, handler in zip(self.processes, handlers, strict=True):
             frame = local.pack(1, [local.StatusReport(handler.report(self.node.now))])
-            _, (status,) = local.unpack(frame)
+            _, (status,), _ = local.unpack(frame)
             process.report, process.ready = status.status, True
 
     def samples(self):

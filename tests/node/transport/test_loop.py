@@ -367,7 +367,7 @@ def test_long_queue_is_split_across_iterations(context):
 
 def test_send_to_dead_process_raises_fatal(context):
     loop_edges = LocalEdge(context, "inproc://edge", True, 3)
-    with pytest.raises(Fatal, match="has died"):
+    with pytest.raises(Fatal, match="lost the connection"):
         loop_edges.send([local.Stop()])
     loop_edges.close()
 
