@@ -20,6 +20,7 @@ import os
 import resource
 import signal
 import sys
+from typing import NoReturn
 
 from danube_raft.errors import Fatal, OutOfMemory
 from danube_raft.node.boot import Boot
@@ -82,6 +83,16 @@ def _exit_if_out_of_memory(error: Exception) -> None:
         os._exit(OutOfMemory.exit_code)
 
 
+def _exit_after_crash(error: Exception) -> NoReturn:
+    """Print the traceback and exit without cleanup, so that the connections close only when the process exits.
+
+    Freeing a large state takes seconds, during which the supervisor would attribute a closed connection to libzmq.
+    """
+    sys.excepthook(type(error), error, error.__traceback__)
+    sys.stderr.flush()
+    os._exit(1)
+
+
 def run(process_name: str, boot: Boot) -> int:
     """Run one process until it is stopped, and return its exit code."""
     context = open_context()
@@ -105,9 +116,9 @@ def run(process_name: str, boot: Boot) -> int:
     except Fatal as error:
         endpoints[SUPERVISOR].send([FailureReport(error.code, error.message)])
         return error.exit_code
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 -- the process exits
         _exit_if_out_of_memory(error)
-        raise
+        _exit_after_crash(error)
     finally:
         for endpoint in endpoints.values():
             endpoint.close()

@@ -1,6 +1,7 @@
 """A real node under a resource limit on its memory."""
 
 import pytest
+from ports import free_ports
 from real_node import PROCESSES, RealNode, until
 
 from danube_raft.config import MIB
@@ -24,6 +25,25 @@ if {process_name!r} in sys.orig_argv:
     local_edge.bind_or_connect = limit_frames
 """
 """A sitecustomize module. libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
+REPORT_FAULT_HOOK = """
+import atexit, os, signal, sys
+
+if {process_name!r} in sys.orig_argv:
+    from danube_raft.node.transport.local_edge import LocalEdge
+    from danube_raft.wire.local import ProgressReport
+
+    send = LocalEdge.send
+
+    def send_with_fault(edge, messages):
+        if not os.path.exists(__file__) and ProgressReport in map(type, messages):
+            {fault}
+        return send(edge, messages)
+
+    LocalEdge.send = send_with_fault
+"""
+"""A sitecustomize module. Once its file is deleted, it executes `fault` before each progress report."""
+SKIP_FRAME = "edge._sent_frame_count += 1"
+CRASH_WITH_ENDLESS_CLEANUP = "atexit.register(signal.pause); raise KeyError('injected')"
 
 
 class LimitedNode(RealNode):
@@ -101,3 +121,24 @@ def test_dropped_local_frame_is_reported_as_out_of_memory(tmp_path, process_name
         until(lambda: node.count_in_log("restarting the core processes"), "the restart")
         assert node.count_in_log("probably out of memory: ZeroMQ closed a connection"), node.log_path.read_text()
         assert (store.get("/small").value, store.get("/large").value) == (1, VALUE)
+
+
+@pytest.mark.parametrize(
+    ("process_name", "fault", "log_pattern"),
+    [
+        ("etcd", SKIP_FRAME, r"etcd .* lost the connection .*; restarting it"),
+        ("kv-server", SKIP_FRAME, r"kv-server .* probably out of memory"),
+        ("log-writer", CRASH_WITH_ENDLESS_CLEANUP, r"(?s)KeyError: 'injected'.*log-writer [^:]*: exit code 1;"),
+    ],
+    ids=["lost etcd report", "lost kv-server report", "crash"],
+)
+def test_restart_names_the_failed_process_and_the_cause(tmp_path, process_name, fault, log_pattern):
+    hook = tmp_path / "sitecustomize.py"
+    hook.write_text(REPORT_FAULT_HOOK.format(process_name=process_name, fault=fault))
+    node = LimitedNode(tmp_path / "data", etcd_listen=f"127.0.0.1:{free_ports(1)[0]}")
+    node.environment["PYTHONPATH"] = str(tmp_path)
+    with node, node.store(timeout_ms=40_000) as store:
+        hook.unlink()
+        until(lambda: store.put("/key", 1) and node.count_in_log("; restarting"), "the restart")
+        store.put("/key", 2)
+        assert node.count_in_log(log_pattern) == node.count_in_log("; restarting") == 1, node.log_path.read_text()

@@ -13,11 +13,13 @@ from __future__ import annotations
 import contextlib
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from danube_raft.errors import DanubeRaftError, Fatal, code_name
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
+from danube_raft.node.transport.loop import drain
+from danube_raft.wire.local import Message
 
 EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
@@ -46,6 +48,14 @@ class Child:
         assert process.stdin is not None, "the boot parameters are sent through stdin"
         self.stdin = process.stdin
         """The supervisor's end of the pipe. POLLERR indicates that the child has closed its end."""
+
+    def drain_messages(self) -> Iterator[Message]:
+        """Yield the pending messages. Kills the process if a frame was lost, because its edge is then unusable."""
+        try:
+            yield from drain(self.edge)
+        except Fatal as error:
+            self.error = self.error or error
+            self.process.kill()
 
     def await_exit_code(self) -> None:
         """Wait briefly for the exit code of a process whose stdin has closed."""

@@ -22,7 +22,6 @@ from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
-from danube_raft.node.transport.loop import drain
 from danube_raft.wire.local import (
     FailureReport,
     MetricsReply,
@@ -116,7 +115,7 @@ class EtcdProcess:
         self._kill_and_close(child)
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in drain(child.edge):
+        for message in child.drain_messages():
             if isinstance(message, ProgressReport):
                 child.view.record_progress(now)
             elif isinstance(message, StatusReport):

@@ -4,8 +4,8 @@ MemoryError      the process exits with the code of `OutOfMemory`, because sendi
 OOM killer       the process was killed by SIGKILL, and the kernel has just counted an OOM kill
 native library   libzmq and RocksDB abort if an allocation fails, which happens under a resource limit. An abort can
                  have other causes, so the report says "probably"
-lost connection  libzmq closes a connection if it cannot allocate an incoming frame. Under a resource limit, that is
-                 the probable cause if the processes lost a connection and none of them failed otherwise
+lost connection  libzmq closes a connection if it cannot allocate an incoming frame. Under a resource limit, a lost
+                 connection that no other failure explains is therefore a probable lack of memory
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import SystemMemory, read_resource_limits
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
-from danube_raft.node.transport.loop import drain, monotonic_ms
+from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.credentials import ClusterKey
@@ -344,7 +344,7 @@ class Supervisor:
         return any(descriptor in events for descriptor in stop_descriptors)
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in drain(child.edge):
+        for message in child.drain_messages():
             if isinstance(message, ProgressReport):
                 child.view.record_progress(now, message.activity)
             elif isinstance(message, StatusReport):

@@ -6,8 +6,8 @@ receiver discards frames from an earlier boot.
 Invariant: the messages received are a prefix of the messages sent. ZeroMQ alone does not guarantee this. If libzmq
 cannot allocate an incoming frame, it closes the connection without an error, and the frames in flight are lost:
 
-- If the binding end closed it, the other end reconnects. Frames are numbered, so `receive` fails at the gap.
-- If the connecting end closed it, the connection stays closed, and `send` fails.
+- If the binding end closed the connection, the other end reconnects. `receive` fails at the gap in frame numbers.
+- If the connecting end closed the connection, neither end reconnects, and `send` fails.
 
 In both cases, the next frame from the connecting end reveals the loss, so the loop sends keep-alives from that end.
 """
@@ -55,8 +55,8 @@ def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]
 def close_context(context: zmq.Context[Any]) -> None:
     """Close the remaining sockets and flush their messages.
 
-    Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung. That limit does not apply if the process cannot start
-    another thread, for example for lack of memory, because its error report must still be flushed.
+    Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung. If no thread can be started, waits without a timeout, so
+    that a process without memory still sends its error report.
     """
     closing_thread = threading.Thread(target=context.destroy, daemon=True)
     try:

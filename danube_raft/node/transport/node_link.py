@@ -371,6 +371,7 @@ class NodeLink:
             self._open_socket()
         except zmq.ZMQError as error:
             log.warning("cannot open a new socket to the kv-server: %s; keeping the old socket", error)
+            self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._reset_unless_reconnected)
             return
         self._close_socket(*old_sockets)
         self._loop.call_later(RECONNECT_INTERVAL_MS / 1_000, self._connect)
@@ -461,17 +462,28 @@ class NodeLink:
     def _handle_disconnects(self) -> None:
         while self._monitor_socket.poll(0):
             recv_monitor_message(self._monitor_socket, zmq.NOBLOCK)
-            self._replace_socket()
-            pending_requests, self._pending_requests = self._pending_requests, {}
-            watches, self._watches = self._watches, {}
-            self._send_queues.clear()
-            self._held_writes.clear()
-            self._pending_write_ids.clear()
-            self._queued_bytes = 0
-            for callback, _, _ in pending_requests.values():
-                _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
-            for on_frame, _ in watches.values():
-                _invoke_reply_callback(on_frame, CONNECTION_LOST_REPLY)
+            self._reset_connection()
+
+    def _reset_unless_reconnected(self) -> None:
+        if self._socket.closed:
+            return
+        if not self._socket_events() & zmq.POLLOUT:
+            self._reset_connection()
+        self._receive()
+
+    def _reset_connection(self) -> None:
+        """Replace the socket, and fail all requests and watches."""
+        self._replace_socket()
+        pending_requests, self._pending_requests = self._pending_requests, {}
+        watches, self._watches = self._watches, {}
+        self._send_queues.clear()
+        self._held_writes.clear()
+        self._pending_write_ids.clear()
+        self._queued_bytes = 0
+        for callback, _, _ in pending_requests.values():
+            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
+        for on_frame, _ in watches.values():
+            _invoke_reply_callback(on_frame, CONNECTION_LOST_REPLY)
 
     def _sweep_timeouts(self) -> None:
         now = monotonic()

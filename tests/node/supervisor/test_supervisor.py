@@ -266,16 +266,6 @@ def test_full_disk_during_socket_creation_deletes_ballast_file_once(tmp_path, mo
     assert had_ballast == [True, False]
 
 
-class FakeEdge:
-    """An edge on which a process has sent these messages."""
-
-    def __init__(self, *messages):
-        self._frames = [messages]
-
-    def receive(self):
-        return self._frames.pop() if self._frames else None
-
-
 def test_long_operation_logs_progress_periodically(tmp_path, caplog, capsys):
     """An application that embeds the node receives the same lines, so that it does not time out."""
     caplog.set_level("INFO", "danube_raft")
@@ -287,7 +277,7 @@ def test_long_operation_logs_progress_periodically(tmp_path, caplog, capsys):
         for now in range(0, PROGRESS_LOG_DELAY_MS + 2 * PROGRESS_LOG_INTERVAL_MS, 1_000):
             is_idle = now in (0, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS - 3_000)
             activity = "" if is_idle else f"reading the snapshot: {now} of 90000 MiB"
-            instance._receive(SimpleNamespace(edge=FakeEdge(ProgressReport(0, activity)), view=kv), now)
+            instance._receive(SimpleNamespace(drain_messages=[ProgressReport(0, activity)].copy, view=kv), now)
             assert not kv.is_stuck(now + 999)
             instance._log_long_operations(now)
         instance._context.destroy(linger=0)

@@ -1,11 +1,13 @@
 """The etcd port's queue to its node: its limits, and what a node gets after an outage."""
 
 import asyncio
+import errno
 import random
 from time import monotonic
 
 import pytest
 import zmq.asyncio
+from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.node.transport import node_link
@@ -102,11 +104,36 @@ async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
 
 
-async def test_link_reconnects_after_libzmq_drops_a_response(address, monkeypatch):
+@pytest.fixture
+def frame_limit(monkeypatch):
     """libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
     context = zmq.Context()
     context.setsockopt(zmq.MAXMSGSIZE, 1_000)
     monkeypatch.setattr(node_link, "open_context", lambda **_: context)
+
+
+@pytest.mark.usefixtures("frame_limit")
+async def test_link_retries_if_it_cannot_open_a_new_socket(address, monkeypatch):
+    def fail_to_open():
+        until(lambda: not node.link._socket_events() & zmq.POLLOUT, "libzmq to release the closed connection")
+        raise zmq.ZMQError(errno.EMFILE)
+
+    with AbsentNode(address) as node:
+        await node.start(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(node.link, "_open_socket", fail_to_open)
+            node.put("large")
+            await node.respond(bytes(2_000))
+            assert await node.reply() == node_link.CONNECTION_LOST_REPLY
+        node.put("queued until the retry")
+        assert await node.reply() == node_link.CONNECTION_LOST_REPLY
+        node.put("small")
+        await node.respond(b"result")
+        assert (await node.reply())[REPLY_RESULT] == b"result"
+
+
+@pytest.mark.usefixtures("frame_limit")
+async def test_link_reconnects_after_libzmq_drops_a_response(address):
     with AbsentNode(address) as node:
         await node.start(0)
         for _ in range(3):
