@@ -12,7 +12,6 @@ killing a stalled process.
 from __future__ import annotations
 
 import contextlib
-import errno
 import faulthandler
 import gc
 import logging
@@ -22,10 +21,11 @@ import signal
 import sys
 from typing import NoReturn
 
-from danube_raft.errors import Fatal, OutOfMemory
+from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, ETCD, SUPERVISOR
 from danube_raft.node.system import logs
+from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.node.transport.local_edge import close_context, ipc_address, open_context
@@ -77,12 +77,6 @@ def raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def _exit_if_out_of_memory(error: Exception) -> None:
-    """Exit immediately if `error` is a failed allocation, because a report or a cleanup would need memory too."""
-    if isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM:
-        os._exit(OutOfMemory.exit_code)
-
-
 def _exit_after_crash(error: Exception) -> NoReturn:
     """Print the traceback and exit without cleanup, so that the connections close only when the process exits.
 
@@ -117,7 +111,7 @@ def run(process_name: str, boot: Boot) -> int:
         endpoints[SUPERVISOR].send([FailureReport(error.code, error.message)])
         return error.exit_code
     except Exception as error:  # noqa: BLE001 -- the process exits
-        _exit_if_out_of_memory(error)
+        exit_if_out_of_memory(error)
         _exit_after_crash(error)
     finally:
         for endpoint in endpoints.values():
@@ -157,5 +151,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except Exception as uncaught_error:
-        _exit_if_out_of_memory(uncaught_error)
+        exit_if_out_of_memory(uncaught_error)
         raise

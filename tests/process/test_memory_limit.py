@@ -1,5 +1,7 @@
 """A real node under a resource limit on its memory."""
 
+import resource
+
 import pytest
 from ports import free_ports
 from real_node import PROCESSES, RealNode, until
@@ -7,6 +9,7 @@ from real_node import PROCESSES, RealNode, until
 from danube_raft.config import MIB
 from danube_raft.errors import NoSpace, Rejected
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
+from tests.etcd.gateway import post_json
 
 VALUE = "v" * 1_000_000
 FRAME_LIMIT_HOOK = """
@@ -142,3 +145,21 @@ def test_restart_names_the_failed_process_and_the_cause(tmp_path, process_name, 
         until(lambda: store.put("/key", 1) and node.count_in_log("; restarting"), "the restart")
         store.put("/key", 2)
         assert node.count_in_log(log_pattern) == node.count_in_log("; restarting") == 1, node.log_path.read_text()
+
+
+def test_etcd_process_restarts_if_a_response_does_not_fit(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    all_keys = {"key": "AA==", "range_end": "AA=="}
+    with RealNode(tmp_path / "data", etcd_listen=address) as node, node.store() as store:
+        for number in range(40):
+            store.put(f"/fill/{number}", VALUE)
+        process = node.child("etcd")
+        # Enough to collect the records, but not to encode them as JSON.
+        limit_bytes = process.memory_info().data + 130 * MIB
+        process.rlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
+        assert "kvs" not in post_json(address, "kv/range", **all_keys)
+        until(lambda: node.count_in_log("etcd .* out of memory.*; restarting it"), "the cause in the log")
+        assert (
+            until(lambda: post_json(address, "kv/range", count_only=True, **all_keys).get("count"), "a count") == "40"
+        )
+        assert not node.count_in_log("restarting the core processes")

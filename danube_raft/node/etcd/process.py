@@ -10,6 +10,7 @@ import os
 import resource
 import sys
 from functools import partial
+from typing import Any
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.grpc.exchange import RequestHandler
@@ -24,6 +25,7 @@ from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Clie
 from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates, certificate_user
 from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL, SUPERVISOR
+from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     close_context,
@@ -70,7 +72,13 @@ def serve(boot: Boot) -> int:
     return 0
 
 
+def _handle_callback_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    exit_if_out_of_memory(context.get("exception"))
+    loop.default_exception_handler(context)
+
+
 async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
+    asyncio.get_running_loop().set_exception_handler(_handle_callback_error)
     await _EtcdProcess(boot, supervisor_edge).run()
 
 

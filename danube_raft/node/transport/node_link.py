@@ -93,6 +93,8 @@ def _invoke_reply_callback(callback: ReplyCallback, reply: WireReply) -> None:
     """Invoke a response callback. A failure for one client must not prevent the responses to others."""
     try:
         callback(reply)
+    except MemoryError:
+        raise  # The event loop's exception handler exits the process.
     except Exception:
         log.exception("failed to deliver a response to an etcd client")
 
