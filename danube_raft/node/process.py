@@ -19,16 +19,16 @@ import os
 import resource
 import signal
 import sys
-from typing import NoReturn
+from typing import NoReturn, cast
 
 from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import CONSENSUS, ETCD, SUPERVISOR
+from danube_raft.node.handler import ETCD, PROCESSES, SUPERVISOR
 from danube_raft.node.system import logs
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
-from danube_raft.node.transport.local_edge import close_context, ipc_address, open_context
+from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.node.wiring import build_handler
 from danube_raft.wire.local import FailureReport
@@ -98,9 +98,9 @@ def run(process_name: str, boot: Boot) -> int:
         )
         gc.collect()
         _freeze_heap()
-        keep_alive_edge = "" if process_name == CONSENSUS else CONSENSUS
+        core_edges = {name: cast("LocalEdge", endpoints[name]) for name in PROCESSES if name in endpoints}
         try:
-            Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),), keep_alive_edge=keep_alive_edge).run()
+            Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),), keep_alive_edges=core_edges).run()
         except Exception:
             # A second error must not mask the first.
             with contextlib.suppress(Fatal):

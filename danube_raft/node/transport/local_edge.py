@@ -7,9 +7,10 @@ Invariant: the messages received are a prefix of the messages sent. ZeroMQ alone
 cannot allocate an incoming frame, it closes the connection without an error, and the frames in flight are lost:
 
 - If the binding end closed the connection, the other end reconnects. `receive` fails at the gap in frame numbers.
+  If the socket has not yet released the old connection, it ignores the new connection, and its `send` fails.
 - If the connecting end closed the connection, neither end reconnects, and `send` fails.
 
-In both cases, the next frame from the connecting end reveals the loss, so the loop sends keep-alives from that end.
+Only a later frame reveals the loss, so the core processes send keep-alives in both directions.
 """
 
 from __future__ import annotations
@@ -103,6 +104,7 @@ class LocalEdge:
         self.socket.linger = linger_ms
         self.socket.reconnect_ivl = LOCAL_RECONNECT_INTERVAL_MS
         self._boot_epoch = boot_epoch
+        self._is_binding = bind
         self._sent_frame_count = self._received_frame_count = 0
         bind_or_connect(self.socket, address, bind)
 
@@ -134,6 +136,11 @@ class LocalEdge:
             raise Fatal(CONNECTION_LOST_MESSAGE) from None
         self._sent_frame_count += 1
         return []
+
+    def send_keep_alive(self) -> None:
+        """Send an empty frame, unless the other process has yet to connect. Raises Fatal like `send`."""
+        if self._received_frame_count or not self._is_binding:
+            self.send([])
 
     def close(self) -> None:
         """Close the socket. The end that was bound deletes its ipc file."""

@@ -29,6 +29,7 @@ import zmq
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import SUPERVISOR, Handler
+from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
 
 POLL_TIMEOUT_MAX_MS = 60_000
@@ -100,10 +101,10 @@ class Loop:
         config: Config,
         stop_fds: Iterable[int] = (),
         clock: Callable[[], int] = monotonic_ms,
-        keep_alive_edge: str = "",
+        keep_alive_edges: Mapping[str, LocalEdge] | None = None,
     ) -> None:
-        """`keep_alive_edge` gets an empty frame with each progress report, to reveal lost frames (`local_edge.py`)."""
-        self._keep_alive_edge = keep_alive_edge
+        """`keep_alive_edges` are the endpoints that get a keep-alive with each progress report."""
+        self._keep_alive_edges = keep_alive_edges or {}
         is_supervised = SUPERVISOR in endpoints
         self._ready_message: Ready | None = Ready(handler.name, os.getpid()) if is_supervised else None
         self._handler = handler
@@ -260,9 +261,9 @@ class Loop:
             self._next_progress_report_at = now + self._progress_interval_ms
             self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
             self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
-            if self._keep_alive_edge:
-                self._edges_to_recheck.add(self._keep_alive_edge)
-                self._endpoints[self._keep_alive_edge].send([])
+            for edge, endpoint in self._keep_alive_edges.items():
+                self._edges_to_recheck.add(edge)
+                endpoint.send_keep_alive()
         self._has_send_failures = False
         if self._handler.outbox:
             self._flush(now)

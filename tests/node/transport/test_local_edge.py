@@ -17,6 +17,8 @@ from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, Local
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.wire import local
 
+pytestmark = pytest.mark.timeout(120)
+
 FRAME_MAX_BYTES = 1_000
 OVERSIZED_MESSAGE = local.FailureReport(0, "x" * FRAME_MAX_BYTES)
 
@@ -41,27 +43,43 @@ def connect(tmp_path_factory):
         yield connect_edge
 
 
-def test_no_message_is_delivered_after_a_dropped_frame(connect):
+@pytest.mark.parametrize("receiver_state", ["polling", "busy"])
+def test_no_message_is_delivered_after_a_dropped_frame(connect, receiver_state):
+    """A busy receiver has not released the old connection when the new connection arrives."""
     binding_end, connecting_end = connect()
-    connecting_end.send([OVERSIZED_MESSAGE])
+    with connecting_end.socket.get_monitor_socket(zmq.EVENT_CONNECTED) as monitor:
+        connecting_end.send([OVERSIZED_MESSAGE])
+        while not monitor.poll(1):
+            assert receiver_state == "busy" or binding_end.receive() is None
+        connecting_end.socket.disable_monitor()
 
-    def send_and_receive():
+    def exchange_frames():
         connecting_end.send([local.Durable(2)])
-        return list(drain(binding_end))
+        messages = list(drain(binding_end))
+        binding_end.send_keep_alive()
+        return messages
 
     for _ in range(2):
         with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
-            until(send_and_receive, "a frame after the gap")
+            until(exchange_frames, "the edge to fail")
 
 
-@pytest.mark.timeout(60)
-def test_keep_alive_reveals_a_dropped_frame_to_an_idle_process(connect):
+def test_receive_rejects_every_frame_after_a_gap(connect):
+    binding_end, connecting_end = connect()
+    for frame_number in (2, 3):
+        connecting_end.socket.send(local.pack(1, [local.Durable(2)], frame_number))
+        with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
+            until(binding_end.receive, "the frame")
+
+
+@pytest.mark.parametrize("is_binding", [True, False])
+def test_keep_alive_reveals_a_dropped_frame_to_an_idle_process(connect, is_binding):
     binding_end, connecting_end = connect()
     _, supervisor_edge = connect()
     binding_end.send([OVERSIZED_MESSAGE])
-    endpoints = {CONSENSUS: connecting_end, SUPERVISOR: supervisor_edge}
+    edges = {CONSENSUS: binding_end if is_binding else connecting_end}
     with pytest.raises(Fatal, match=CONNECTION_LOST_MESSAGE):
-        Loop(Handler(), endpoints, Config(progress_ms=50), keep_alive_edge=CONSENSUS).run()
+        Loop(Handler(), edges | {SUPERVISOR: supervisor_edge}, Config(progress_ms=50), keep_alive_edges=edges).run()
 
 
 def test_context_closes_if_no_thread_can_start(monkeypatch):
