@@ -110,6 +110,15 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
     return next(failed_children, next((child for child in exited_children if child.process.returncode <= 0), None))
 
 
+def kill_failed_child(children: Sequence[Child]) -> Child | None:
+    """Kill and return a process that has reported a root cause. With a large state, its exit would take seconds."""
+    failed_child = next((child for child in children if is_root_cause(child.error)), None)
+    if failed_child is not None:
+        failed_child.process.kill()
+        failed_child.process.wait()
+    return failed_child
+
+
 def find_crashed_child(children: Sequence[Child]) -> Child | None:
     """Return a process that exited without an error report, which indicates a bug."""
     return next((child for child in children if child.describe_exit() and child.error is None), None)

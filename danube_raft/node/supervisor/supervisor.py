@@ -39,6 +39,7 @@ from danube_raft.node.supervisor.child import (
     find_root_cause,
     is_lost_connection_the_only_failure,
     is_root_cause,
+    kill_failed_child,
 )
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
@@ -310,7 +311,12 @@ class Supervisor:
             root_cause = find_root_cause(self._children)
             remaining_ms = deadline - monotonic_ms()
             if root_cause is not None or remaining_ms <= 0:
-                failed_child = root_cause or find_crashed_child(self._children) or exited_child
+                failed_child = (
+                    root_cause
+                    or kill_failed_child(self._children)
+                    or find_crashed_child(self._children)
+                    or exited_child
+                )
                 if is_lost_connection_the_only_failure(self._children):
                     failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
                 self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())

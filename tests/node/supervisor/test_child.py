@@ -106,6 +106,18 @@ def test_killed_process_is_reported_as_root_cause(fakes, supervisor):
     supervisor._children.clear()
 
 
+def test_reported_root_cause_is_named_if_its_process_exits_slowly(fakes, supervisor):
+    consensus = fakes.add("consensus", EXIT_FATAL_SCRIPT, LOST_CONNECTION)
+    kv_server = fakes.add("kv-server", KEEP_RUNNING_SCRIPT, DISK_ERROR)
+    consensus.process.wait()
+    assert kv_server.edge.socket.poll(WAIT_MS)
+    supervisor._children += fakes.children
+    reason = supervisor._describe_root_cause_exit(consensus)
+    assert reason.startswith("kv-server")
+    assert reason.endswith(DISK_ERROR.message)
+    supervisor._children.clear()
+
+
 def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     """A crashed process logs a traceback but sends no error report, so the wait for the report must time out."""
     fakes.add("log-writer", KEEP_RUNNING_SCRIPT, None)
