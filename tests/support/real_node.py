@@ -57,9 +57,12 @@ def run_command(*command):
 
 
 def is_running(process):
-    """Whether the process is alive and not a zombie. An orphan may wait a long time to be reaped."""
+    """Whether any thread of the process is alive. An orphan may wait a long time to be reaped.
+
+    A process is a zombie once its main thread has exited, but it keeps its sockets and locks until the last one has.
+    """
     try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+        return process.is_running() and (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
     except psutil.NoSuchProcess:
         return False
 
