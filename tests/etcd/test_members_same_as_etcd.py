@@ -71,6 +71,8 @@ class Launcher:
         """Call a member. etcd reports UNAVAILABLE for 5 s after a peer has connected."""
 
         def attempt():
+            if self.processes[name].poll() is not None:
+                return {"message": f"{name} has exited"}
             response = post_json(self.addresses[name], path, **fields)
             should_retry = response.get("code") == Status.UNAVAILABLE or (retry_text and retry_text in str(response))
             return not should_retry and response
@@ -199,5 +201,9 @@ def run_sequence(command, directory):
 def test_growing_and_shrinking_a_cluster_gives_etcds_responses(tmp_path):
     expected = run_sequence([etcd_program("3.7")], tmp_path / "etcd")
     actual = run_sequence([sys.executable, "-m", "danube_raft_cli.etcd_command"], tmp_path / "ours")
+    assert actual["remove"]["members"] == expected["list after the removal"]["members"]
+    if "members" not in expected["remove"]:
+        # etcd stops without responding if a peer reports the removal before the member has applied it.
+        del expected["remove"]
     differences = {step: (actual[step], expected[step]) for step in expected if actual[step] != expected[step]}
     assert not differences, "\n".join(f"{step}:\n  {ours}\n  {etcd}" for step, (ours, etcd) in differences.items())
