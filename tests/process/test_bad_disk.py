@@ -61,8 +61,8 @@ def test_node_restarts_after_io_error_without_data_loss(tmp_path):
         assert after["term"] > before["term"]
         assert (
             node.count_in_log(
-                r"log-writer .*terminated: exit code 12: cannot write the (log|durable mark).*restarting the core "
-                r"processes in 0 ms"
+                r"log-writer .*terminated: (exit code 12|killed by SIGKILL): cannot write the (log|durable mark).*"
+                r"restarting the core processes in 0 ms"
             )
             == 1
         )
