@@ -1,8 +1,9 @@
 """The compatibility fixtures in `tests/data/RELEASE/`. `scripts/record` writes the fixture of the next release.
 
-    node/           the data directory of a real node that was killed
-    frames.txt      one frame of every peer message, client request and reply
-    surface.json    every name, option, setting, route, metric and operation (`surface.py`)
+    node/               the data directory of a real node that was killed
+    converted.tar.gz    from 0.4.0 on, a data directory that was converted from etcd's (`converted_fixture.py`)
+    frames.txt          one frame of every peer message, client request and reply
+    surface.json        every name, option, setting, route, metric and operation (`surface.py`)
 
 Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
 changes, and `released.sha256` has the checksum of each of its files. A directory without checksums belongs to
@@ -18,6 +19,7 @@ import tempfile
 from pathlib import Path
 
 import zmq
+from converted_fixture import record_converted_dir
 from real_node import RealNode, until
 from surface import format_surface, surface
 from wire_samples import HEADER, PEER, REQUEST_ID, REQUESTS
@@ -117,10 +119,10 @@ def _next_release():
         "scripts/record",
         description="Write the compatibility fixture of this version: its data directory, messages and public API.",
     )
-    parser.add_argument("release", help="version number of the upcoming release, such as 0.4.0")
+    parser.add_argument("release", help="version number of the upcoming release, such as 0.5.0")
     release = parser.parse_args().release
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", release):
-        parser.error(f"{release!r} is not a version number such as 0.4.0")
+        parser.error(f"{release!r} is not a version number such as 0.5.0")
     if release in released_versions():
         parser.error(f"{release} is released, so its fixture must not change: specify the next release")
     return FIXTURES_DIR / str(release)
@@ -146,6 +148,7 @@ def main():
             node.kill_all()
         shutil.rmtree(directory, ignore_errors=True)
         shutil.copytree(node.data_dir, directory / "node", ignore=shutil.ignore_patterns(*RECREATED_FILES))
+    record_converted_dir(directory, RECREATED_FILES)
     lines = [f"{kind} {name} {frame.hex()}\n" for (kind, name), frame in frames.items()]
     (directory / "frames.txt").write_text("".join(lines))
     (directory / "surface.json").write_text(format_surface(surface()))

@@ -29,6 +29,7 @@ RELEASES = {
     "0.1.0": ReleaseSource("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
     "0.2.0": ReleaseSource("279c4735622e61de7a4be4f39eb843660553861e", 2),
     "0.3.0": ReleaseSource("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
+    "0.4.0": ReleaseSource("ffef3140e9408b94d74a40aed74087ee8c9145c1", 4),
 }
 """Oldest first."""
 PIDFD_OPEN = """

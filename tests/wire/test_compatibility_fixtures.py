@@ -22,6 +22,8 @@ from compatibility_fixtures import (
     read_frames,
     released_versions,
 )
+from conversion_hosts import DANUBE_RAFT, Hosts, encode
+from converted_fixture import ARCHIVE, LEASE_ID, NODE_VALUES, OLD_REVISION, unpack_converted_dir
 from real_node import embedded_node
 
 from danube_raft import MetadataStore
@@ -96,6 +98,24 @@ def test_node_starts_on_released_data_directory_and_serves_it(recording, tmp_pat
         assert leased_record.lease > 0
         assert store.allocate_monotonic_id("recorded") == IDS + 1
         assert store.status()["purged_index"] > 0, "the node started from the snapshot"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "recording", [path for path in fixture_dirs() if (path / ARCHIVE).exists()], ids=lambda path: path.name
+)
+def test_node_serves_directory_that_a_release_converted_from_etcd(recording, tmp_path):
+    with Hosts(tmp_path, 1) as hosts:
+        (host,) = hosts
+        unpack_converted_dir(recording, host.data_dir)
+        hosts.run(*DANUBE_RAFT)
+        *_, records = host.read_state()
+        assert {record["key"]: record["value"] for record in records} == {
+            encode(key): encode(value) for key, value in NODE_VALUES.items()
+        }
+        assert host.call("kv/range", key=encode("key"), revision=OLD_REVISION)["kvs"][0]["value"] == encode("old")
+        assert host.call("lease/timetolive", ID=LEASE_ID, keys=True)["keys"] == [encode("leased")]
+        assert host.call("auth/user/list")["users"] == ["root"]
 
 
 @every_recording
