@@ -379,6 +379,11 @@ class Core:
         leader_state = self._state.leader_state
         return 0 if leader_state is None or leader_state.transfer is None else leader_state.transfer.target
 
+    @property
+    def has_unissued_write(self) -> bool:
+        """Whether the next output will have a write."""
+        return self._state.writes.is_dirty and not self._state.passive
+
     def oldest_write_age_ms(self, now: int) -> int:
         """How long the oldest write that is not durable yet has waited for the disk."""
         inflight_writes = self._state.writes.inflight

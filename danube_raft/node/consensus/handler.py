@@ -9,6 +9,8 @@ committed entries go back to the kv-server. Payloads are opaque to consensus.
   respond to clients.
 - `snapshot_coordinator.py` handles snapshots. The kv-server is notified of an installed snapshot after all entries
   that were committed before it, and before all later entries.
+- The log-writer receives a write before any commit index, purge or installation that describes the log after that
+  write. Otherwise a crash could leave a durable commit index that covers entries which the write was to replace.
 - A follower accepts nothing from a leader until it has compared their logs (`history_check.py`).
 - Apart from discovery and join requests, a peer message is rejected and counted unless it is addressed to this node
   and cluster and comes from a known node (`known_nodes.py`). With a cluster key, the connection must also be
@@ -58,7 +60,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
 from danube_raft.raft.dispatch import RAFT_MESSAGES
-from danube_raft.raft.output import Output, RandomSource
+from danube_raft.raft.output import PeerMessage, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import WireArray
@@ -203,15 +205,16 @@ class Consensus(Handler):
             self._forwarding.flush(core, now)
         if now >= core.next_tick_at():
             core.tick(now)
-        if is_housekeeping_due := now >= self._housekeeping_due_at:
+        if now >= self._housekeeping_due_at:
             self._member_changes.tick(core, now)
             self._memory_capacities.tick(core, now)
             self._kv_outbox += self._disk_space.tick(core, now)
-        output = core.take_output()
-        self._dispatch_raft_output(output, now)
+        peer_messages = self._dispatch_raft_output(core, now)
         if self._history_check.is_due:
             self._history_check.tick(core, now)
-        if is_housekeeping_due or output.role is not None or core.needs_snapshot:
+            # A check that has passed has given its deferred appends to the core.
+            peer_messages += self._dispatch_raft_output(core, now)
+        if now >= self._housekeeping_due_at or core.needs_snapshot:
             self._run_housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
         if (
@@ -222,7 +225,7 @@ class Consensus(Handler):
             self.outbox.extend([(KV, message) for message in self._kv_outbox])
             self._kv_outbox.clear()
             self._deferrable_message_count, self._kv_outbox_flush_deadline = 0, NEVER
-        for receiver, term, message in output.messages:
+        for receiver, term, message in peer_messages:
             self._send_with_term(receiver, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
@@ -233,6 +236,7 @@ class Consensus(Handler):
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
         message after a heartbeat interval has passed.
         """
+        assert not core.has_unissued_write, "a commit index, purge or installation must not overtake a write"
         if self._member_changes.feature_level >= COMMIT_OFFERS_FEATURE_LEVEL:
             core.enable_commit_offers()
         self._snapshot_coordinator.tick(core, self._is_kv_state_loaded, self._history_check.leader_term_starts, now)
@@ -382,17 +386,22 @@ class Consensus(Handler):
 
     # ---------------------------------------------------------------- core
 
-    def _dispatch_raft_output(self, output: Output, now: int) -> None:
+    def _dispatch_raft_output(self, core: Core, now: int) -> tuple[PeerMessage, ...]:
+        """Take and execute the core's output, except for its messages to peers, which are returned."""
+        output = core.take_output()
         if output.configuration is not None:
             self._known_nodes.update_configuration(output.configuration)
             self._round_trips.clear_recent_samples()
-            peer_update = self._known_nodes.take_peer_update(self._require_raft_core(), now)
+            peer_update = self._known_nodes.take_peer_update(core, now)
             if peer_update is not None:
                 self.outbox.append((LINKS, peer_update))
-        if output.write is not None:
-            self.outbox.append((LOG, output.write))
+        if (write := output.write) is not None:
+            first_changed_index = write.truncate_from or (write.entries[0].index if write.entries else NEVER)
+            assert first_changed_index > self._commit_index_sent_to_log, "a commit index has overtaken its entries"
+            self.outbox.append((LOG, write))
         self.outbox.extend([(LOG, read_request) for read_request in output.log_reads])
         if output.role is not None:
+            self._housekeeping_due_at = now
             self._on_role_change(output.role, now)
             self._kv_outbox.append(output.role)
         if output.committed:
@@ -403,6 +412,7 @@ class Consensus(Handler):
             self._forwarding.deliver_read_index(read_request, index)
         for node_id, index in output.lost_acks:
             self._data_losses.record_lost_ack(node_id, index, now)
+        return output.messages
 
     def _deliver_committed_entries(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""

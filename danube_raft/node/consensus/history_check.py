@@ -141,7 +141,11 @@ class HistoryCheck:
         return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
 
     def tick(self, core: Core, now: int) -> None:
-        """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
+        """Start the check, or retry its request.
+
+        The caller takes the core's output before the call, because the check reads the log through the log-writer, and
+        again after it, because the check may pass and process the deferred messages.
+        """
         self.is_due = False
         if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
             return

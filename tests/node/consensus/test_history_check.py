@@ -170,6 +170,25 @@ def test_follower_rejects_old_release_leader_missing_entries_of_its_own_term(dif
     assert node.handler.report(node.now)["commit_index"] == 0
 
 
+@pytest.mark.parametrize("is_housekeeping_due", [True, False])
+def test_deferred_append_is_written_before_its_commit_index(is_housekeeping_due):
+    """The logs conflict directly after the snapshot, so the check passes in `tick`, without the log-writer.
+
+    If the commit index were saved first, a restart would apply the old entries 6 to 8, which were never committed.
+    """
+    node = SteppedConsensus(recovered=recovered(purged=5, last=9, term=2), points=((5, 2),))
+    node.term = 3
+    if not is_housekeeping_due:
+        node.receive_raw_from_peer(1, HEARTBEAT._replace(boot_nonce=0))
+    node.sent.clear()
+    node.receive_raw_from_peer(1, peer.AppendEntries(5, 2, 8, 0, entries(6, 8, term=3)))
+    assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 8, 0, 0, True))]
+    node.advance(Config().heartbeat_ms)
+    node.receive_raw_from_peer(1, peer.Heartbeat(2, 8, 0))
+    *_, write, commit_index = node.peek(local.Write | local.CommitIndex)
+    assert (write.truncate_from, write.entries, commit_index) == (6, entries(6, 8, term=3), local.CommitIndex(8))
+
+
 # ---------------------------------------------------------------- the leader
 
 
