@@ -58,6 +58,9 @@ class RealEtcd:
                 break
         await_another_leader(self.addresses, leader)
 
+    def signal_member(self, member_index, signal_number):
+        self._nodes[member_index].send_signal(signal_number)
+
     def stop_member(self, member_index):
         """Shut a member down cleanly, and return its database file."""
         self._nodes[member_index].terminate()

@@ -122,6 +122,9 @@ def keep_alive(call: Rpc, client: Client) -> None:
 class KeepAlive:
     """The renewals of one call.
 
+    A response is never older than its request, because the client counts the TTL from the moment it sent the request.
+    Each lease has one renewal in flight. Requests that arrive in the meantime wait, and share the next renewal.
+
     Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
     node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`.
     """
@@ -129,48 +132,56 @@ class KeepAlive:
     def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
         self._client = client
-        self._pending_renewals_by_lease: dict[int, int] = {}
-        """The number of pending requests for each lease."""
-        self._pending_renewal_count = 0
-        """The total number of pending requests."""
+        self._waiting_count_by_lease: dict[int, int] = {}
+        """For each lease with a renewal in flight, the number of requests that arrived after that renewal was sent."""
+        self._pending_request_count = 0
+        """The total number of requests without a response."""
         self._is_half_closed = False
 
     def on_request(self, request: Any) -> None:
-        """Renew a lease. Requests that arrive while its renewal is in flight each get a copy of the same response."""
-        if self._pending_renewal_count >= MAX_PENDING_RENEWALS:
+        """Renew a lease."""
+        if self._pending_request_count >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
-        self._pending_renewal_count += 1
+        self._pending_request_count += 1
         lease = request.ID
-        self._pending_renewals_by_lease[lease] = self._pending_renewals_by_lease.get(lease, 0) + 1
-        if self._pending_renewals_by_lease[lease] == 1:
-            self._renew(lease, monotonic())
+        if lease in self._waiting_count_by_lease:
+            self._waiting_count_by_lease[lease] += 1
+        else:
+            self._renew(lease, 1, monotonic())
 
     def on_end(self) -> None:
         """Handle the end of the client's request stream."""
         self._is_half_closed = True
         self._finish_if_done()
 
-    def _renew(self, lease: int, requested_at: float) -> None:
+    def _renew(self, lease: int, request_count: int, requested_at: float) -> None:
+        """Send a renewal for `request_count` requests, and for all requests that are waiting."""
+        request_count += self._waiting_count_by_lease.get(lease, 0)
+        self._waiting_count_by_lease[lease] = 0
         if not self._call.exchange.is_finished:
             self._client.run(
-                _try_renewal(lease, requested_at), self._respond, partial(self._on_renewal_error, lease, requested_at)
+                _try_renewal(lease, requested_at),
+                partial(self._respond, request_count),
+                partial(self._on_renewal_error, lease, request_count, requested_at),
             )
 
-    def _respond(self, response: Any) -> None:
+    def _respond(self, request_count: int, response: Any) -> None:
         packed_response = response.SerializeToString()
-        for _ in range(self._pending_renewals_by_lease.pop(response.ID)):
-            self._pending_renewal_count -= 1
+        self._pending_request_count -= request_count
+        for _ in range(request_count):
             self._call.send(packed_response)
+        if waiting_count := self._waiting_count_by_lease.pop(response.ID):
+            self._renew(response.ID, waiting_count, monotonic())
         self._finish_if_done()
 
     def _finish_if_done(self) -> None:
-        if self._is_half_closed and not self._pending_renewals_by_lease:
+        if self._is_half_closed and not self._pending_request_count:
             self._call.finish()
 
-    def _on_renewal_error(self, lease: int, requested_at: float, error: EtcdError) -> None:
+    def _on_renewal_error(self, lease: int, request_count: int, requested_at: float, error: EtcdError) -> None:
         if error.code in _TRANSIENT_ERRORS:
-            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, lease, requested_at)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, lease, request_count, requested_at)
         else:
             self._call.finish(status=error.status, text=error.text)
 

@@ -1,0 +1,135 @@
+"""An acknowledged keep-alive keeps the lease's keys for the TTL, counted from the moment that it was sent."""
+
+import asyncio
+import math
+import random
+import signal
+from functools import partial
+from time import monotonic
+
+import pytest
+from lease_history import LeaseHistory, LeaseRecord, Renewal, check_lease
+from real_cluster import RealCluster, hold_for
+from real_node import START_S, until
+
+from danube_raft.errors import NoLeader
+from tests.etcd.gateway import post_json, reported_leader
+from tests.etcd.real_etcd import RealEtcd
+from tests.etcd.test_client_isolation import error_reply
+from tests.etcd.test_port import FakeNodeCall, reply
+
+LEASES_PER_NODE = 4
+TTL_S = 3
+RENEWAL_INTERVAL_S = 0.03
+PAUSE_S = 1.5
+LINK_DELAY_S = 0.025
+"""With this delay between the nodes, a follower always has a renewal in flight when it is paused."""
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_each_keep_alive_gets_the_result_of_a_later_renewal(seed, monkeypatch):
+    """The node reports the step at which it received a renewal as the TTL."""
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_later", lambda _, *retry: retries.append(retry))
+    rng, call = random.Random(seed), FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
+    steps_of_requests, renewals, retries, step = {1: [], 2: []}, [], [], 0
+    while (step := step + 1) < 60 or renewals or retries:
+        if step < 60 and rng.random() < 0.6:
+            lease_id = rng.choice((1, 2))
+            steps_of_requests[lease_id].append(step)
+            call.send(ID=lease_id)
+        elif retries and rng.random() < 0.5:
+            function, *arguments = retries.pop()
+            function(*arguments)
+        elif renewals:
+            sent_step, on_reply = renewals.pop(rng.randrange(len(renewals)))
+            on_reply(error_reply(NoLeader) if rng.random() < 0.2 else reply((1_000 * sent_step,)))
+        renewals += [(step, on_reply) for op, _, on_reply in call.link.requests if op == "lease_keep_alive"]
+        call.link.requests.clear()
+        assert len(renewals) + len(retries) <= len(steps_of_requests), "a lease has two renewals in flight"
+        for response in call.take_responses():
+            assert steps_of_requests[response.ID].pop(0) <= response.TTL
+    assert steps_of_requests == {1: [], 2: []}
+
+
+async def test_half_closed_stream_ends_after_its_last_response():
+    call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
+    call.send(ID=1)
+    call.send(ID=1, end=True)
+    for ttl_s, status in ((60, None), (0, "0")):
+        call.link.requests[-1][2](reply((1_000 * ttl_s,)))
+        assert [response.TTL for response in call.take_responses()] == [ttl_s]
+        assert call.client.response(call.stream_id)[2].get("grpc-status") == status
+
+
+@pytest.mark.parametrize(
+    ("renewal", "revoke_sent_at", "gone_at", "violation"),
+    [
+        (Renewal(4, 5, 6), math.inf, 10, None),
+        (Renewal(4), math.inf, 6, None),
+        (Renewal(4, 5, 6), 4.2, 4.5, None),
+        (Renewal(4, 5, 0), 4.2, 4.5, None),
+        (Renewal(4, 5, 6), math.inf, 6.2, "deleted 3.798 s before"),
+        (Renewal(4, 5, 6), 2, 3, "after the lease was gone"),
+        (Renewal(4, 5, 0), math.inf, 6, "a live lease as gone"),
+    ],
+)
+def test_lease_check_accepts_only_valid_histories(renewal, revoke_sent_at, gone_at, violation):
+    lease = LeaseRecord([Renewal(0, 1, 6), renewal], revoke_sent_at, gone_at)
+    if violation is None:
+        check_lease(lease)
+    else:
+        with pytest.raises(AssertionError, match=violation):
+            check_lease(lease)
+
+
+def check_leases_across_pause(addresses, paused_address, send_signal, seed):
+    """Renew leases through all nodes, and pause one node. During the pause, each lease is abandoned or revoked."""
+    rng = random.Random(seed)
+    other_addresses = [address for address in addresses if address != paused_address]
+    with LeaseHistory(addresses, b"/leases/%d" % seed) as history:
+        owners = {}
+
+        def renew_all():
+            for lease_id, address in owners.items():
+                history.renew(address, lease_id)
+            history.poll()
+
+        def renew_for(duration_s):
+            ends_at = monotonic() + duration_s
+            while monotonic() < ends_at:
+                hold_for(RENEWAL_INTERVAL_S)
+                renew_all()
+
+        for address in addresses * LEASES_PER_NODE:
+            owners[history.grant(rng.choice(addresses), TTL_S)] = address
+            renew_all()
+        renew_for(rng.uniform(0.1, 0.3))
+        send_signal(signal.SIGSTOP)
+        try:
+            renew_for(PAUSE_S / 2)
+            for lease_id in rng.sample(sorted(owners), len(addresses)):
+                history.revoke(rng.choice(other_addresses), lease_id)
+                renew_all()
+            renew_for(PAUSE_S / 2)
+        finally:
+            send_signal(signal.SIGCONT)
+        history.finish()
+
+
+@pytest.mark.process
+def test_lease_history_is_valid_across_pauses_of_follower_and_leader(tmp_path):
+    with RealCluster(tmp_path, proxied=True, etcd=True) as cluster:
+        addresses = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
+        until(lambda: all(map(reported_leader, addresses)), "all ports to respond", START_S)
+        for proxy in cluster.proxies.values():
+            proxy.delay(LINK_DELAY_S)
+        for seed, node in enumerate((cluster.follower(), cluster.await_leader())):
+            check_leases_across_pause(addresses, addresses[node.number], node.signal, seed)
+
+
+@pytest.mark.process
+def test_lease_history_of_real_etcd_is_valid_across_pause_of_follower(tmp_path, find_executable):
+    with RealEtcd(find_executable("bin/server"), tmp_path, 3) as etcd:
+        statuses = [post_json(address, "maintenance/status") for address in etcd.addresses]
+        follower = [status["leader"] == status["header"]["member_id"] for status in statuses].index(False)
+        check_leases_across_pause(etcd.addresses, etcd.addresses[follower], partial(etcd.signal_member, follower), 0)
