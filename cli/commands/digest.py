@@ -89,7 +89,9 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
                 with suppress(*RETRYABLE_ERRORS):
                     # Another digest cannot help a member that is down.
                     reachable_ids = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
-                    if not any(reports.keys() >= reachable_ids for reports in digests.values()):
+                    is_complete = any(reports.keys() >= reachable_ids for reports in digests.values())
+                    # A node that is still hashing would start the second digest afterwards.
+                    if not is_complete and not store.status().get("digest_pid"):
                         digests.setdefault(store.digest(), {})
                 last_activity_at = time.monotonic()
             time.sleep(POLL_INTERVAL_S)
@@ -98,7 +100,7 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
 def _request_digest(store: MetadataStore, deadline: float) -> int:
     """Request a digest and return its index.
 
-    Nodes of release 0.2.0 and older reject the request while they are hashing.
+    A node rejects the request if it is still hashing for an earlier digest.
     """
     from danube_raft.errors import Overloaded
 

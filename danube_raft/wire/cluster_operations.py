@@ -236,8 +236,8 @@ class DigestResult(NamedTuple):
 class DigestOp(AdminWrite[DigestResult], name="digest", needs_space=False):
     """Start a digest on all nodes.
 
-    Result: log index at which every node hashes its state; digest_reports returns the hashes. A node that is already
-    hashing returns the index of that digest.
+    Result: log index at which every node hashes its state; digest_reports returns the hashes. A node that is still
+    hashing starts the digest afterwards.
     """
 
 

@@ -3,7 +3,8 @@
 - A node freezes its state immediately after applying the entry that requests a digest. It computes one hash at a time,
   and skips digests that are requested during that time or before it has caught up. If hashing fails, the node logs the
   failure and sends no report.
-- A client that requests a digest while this node is hashing receives the index of the digest in progress.
+- A client's request that arrives while this node is hashing waits for the next digest. The digest in progress could
+  lack writes that were acknowledged before the request.
 - The leader requests a digest `digest_ms` after it applied the previous one. At most one is in flight.
 - A node compares only digests that were requested while this process was serving, because its own report from before
   a restart may describe a state that has since been replaced.
@@ -25,7 +26,7 @@ from functools import partial
 from typing import NamedTuple, NoReturn
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
+from danube_raft.errors import Corrupt, DiskFailed, Overloaded, Rejected, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Verdict, compare_reports
 from danube_raft.kv.machine import Machine
@@ -34,7 +35,7 @@ from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.forked_job import (
     ABANDONED,
@@ -51,7 +52,6 @@ from danube_raft.wire.cluster_operations import (
     DigestReportOp,
     DigestReportsOp,
     DigestReportsResult,
-    DigestResult,
     DigestRow,
 )
 from danube_raft.wire.entry import Entry, unpack_configuration
@@ -103,6 +103,9 @@ class DigestService(Service):
         self._snapshot_dir = snapshot_dir
         self._hash_job_runner = JobRunner(
             start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes)
+        )
+        self._waiting_requests: PendingRequests[None] = PendingRequests(
+            Quota(replica.config, "{} digest requests are already pending; retry shortly")
         )
         self._last_hashed_log_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
@@ -162,6 +165,7 @@ class DigestService(Service):
     def tick(self, now: int) -> None:
         """Poll the hashing job, compare new reports, and request the next digest if it is due."""
         self._hash_job_runner.tick(now)
+        self._serve_waiting_requests(now)
         for index in self._replica.machine.digests.pop_indexes_with_new_reports():
             self._compare_digest_reports(index)
             self._level_raiser.record_reports(index)
@@ -169,7 +173,7 @@ class DigestService(Service):
         if now >= self._next_digest_request_at:
             self._last_digest_request_at, self._has_requested_digest = now, True
             self._write_service.propose(DigestOp())
-        self.wake(min(self._hash_job_runner.poll_at, self._next_digest_request_at))
+        self.wake(min(self._hash_job_runner.poll_at, self._next_digest_request_at, self._waiting_requests.deadline))
 
     def _on_hash_done(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
         if outcome is ABANDONED:
@@ -264,18 +268,25 @@ class DigestService(Service):
     # ---------------------------------------------------------------- clients
 
     def _request_digest(self, request: ClientRequest, now: int) -> None:
-        """Start a digest, or join the digest in progress.
-
-        A second digest would be skipped by every node that is still hashing.
-        """
-        if not self._hash_job_runner.is_busy:
-            self._write_service.write(request, now)
-        elif self._last_hashed_log_index in self._comparable_digest_indexes:
-            self._replica.respond(request, DigestResult(self._last_hashed_log_index))
+        """Start a digest. While this node is hashing, the request waits, because the node would skip that digest."""
+        if self._hash_job_runner.is_busy:
+            self._waiting_requests.add(None, request)
+            self.wake(request.deadline)
         else:
-            raise Overloaded(
-                f"the obsolete digest at index {self._last_hashed_log_index} has not finished yet; retry shortly"
-            )
+            self._write_service.write(request, now)
+
+    def _serve_waiting_requests(self, now: int) -> None:
+        """Propose the waiting requests if the hash is done. They share an entry, and therefore a digest."""
+        for _, request in self._waiting_requests.pop_overdue(now):
+            message = f"the digest at index {self._last_hashed_log_index} has not finished yet; retry shortly"
+            self._replica.reject(request, Overloaded(message))
+        if self._hash_job_runner.is_busy:
+            return
+        for _, request in self._waiting_requests.pop_matching(lambda _: True):
+            try:
+                self._write_service.write(request, now)
+            except Rejected as error:
+                self._replica.reject(request, error)
 
     def _serve_digest_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests

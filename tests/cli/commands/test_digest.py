@@ -155,11 +155,15 @@ class TimedStore(FakeStore):
         return self.index
 
     def digest(self):
-        """Node 1 serves the request."""
+        """Node 1 serves the request, once it has finished hashing."""
         self.calls += 1
         if self.calls in self.errors:
             raise self.errors[self.calls]
-        return max(self._running(1), default=0) or self.commit_digest()
+        self.now = max(self.now, *self.jobs[1].values(), 0)
+        return self.commit_digest()
+
+    def status(self):
+        return {"digest_pid": len(self._running(1))}
 
     def digest_reports(self, index):
         """The hashes that are complete."""
@@ -190,7 +194,12 @@ def test_digest_succeeds_during_an_automatic_digest(run_digest, make_timed_store
         assert store.now - started_at < 3 * max(hash_s) + 2
 
 
-def test_digest_command_uses_result_of_concurrently_started_digest(run_digest, make_timed_store):
+def test_slow_digest_is_requested_only_once(run_digest, make_timed_store):
+    store = make_timed_store(20, 20, 20)
+    assert (run_digest(store).code, store.index) == (0, 1)
+
+
+def test_digest_that_is_skipped_for_a_concurrent_digest_is_repeated(run_digest, make_timed_store):
     store = make_timed_store(3, 3, 3)
 
     def start_competing_digest():
@@ -199,8 +208,8 @@ def test_digest_command_uses_result_of_concurrently_started_digest(run_digest, m
         return store.commit_digest()
 
     store.digest = start_competing_digest
-    assert run_digest(store).out.splitlines()[-1] == "index 1: all states agree"
-    assert store.now < 4
+    assert run_digest(store).out.splitlines()[-1] == "index 3: all states agree"
+    assert store.now < 7
 
 
 def test_later_digest_does_not_hide_an_earlier_hash_mismatch(run_digest, make_timed_store):

@@ -22,6 +22,7 @@ from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import ARGUMENTS, NAME, pack_batch, unpack_batch
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 CONFIG = replace(Config(), digest_ms=0, snapshot_log_bytes=1 << 30)
 LEADER = local.Role("leader", 1, 1, 0, 0, 0)
@@ -111,20 +112,18 @@ def test_digest_is_skipped_while_another_is_computed(tmp_path):
     assert [index for _, index, *_ in take_proposed_commands(node)] == [4]
 
 
-def test_digest_request_reuses_digest_already_being_computed(tmp_path):
-    """Otherwise frequent requests would evict each index before any node has hashed it."""
+def test_requests_during_a_hash_share_the_next_digest(tmp_path):
+    """The digest in progress lacks entry 3. Starting another at once would evict it before any node has hashed it."""
     node = serving_node(tmp_path)
-    node.commit(digest_entry(2))
-    node.send_and_run("digest", 8)
-    ((code, _, index),) = node.replies(8)
-    assert (code, index) == (STATUS_OK, 2)
-    assert take_proposed_commands(node) == []
-    assert status(node)["request_errors"] == {}
+    node.commit(digest_entry(2), *puts(3, 3))
+    for request_id in (8, 9):
+        node.send_and_run("digest", request_id)
+    assert node.replies(8) == take_proposed_commands(node) == []
     node.advance(20)
-    take_proposed_commands(node)
-    node.commit(batch(3, b"", (1, 1, 1)))
-    node.send_and_run("digest", 9)
-    assert take_proposed_commands(node) == [("digest",)]
+    (proposal,) = node.pop_sent(local.Propose)
+    node.commit(batch(4, proposal.payload, (1, 1, 1)))
+    assert [(code, index) for each in (8, 9) for code, _, index in node.replies(each)] == [(STATUS_OK, 4)] * 2
+    assert status(node)["request_errors"] == {}
 
 
 def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
@@ -138,6 +137,7 @@ def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
     plant_snapshot(tmp_path, machine_after(members(1, 1, 2, 3), *puts(2, 9)))
     node.receive_from_consensus(local.SnapshotInstalled(9, 1))
     node.send_and_run("digest", 8)
+    node.advance(MAX_REQUEST_DURATION_MS)
     ((code, _, message, *_),) = node.replies(8)
     assert code == Overloaded.code
     assert "digest at index 2 has not finished" in message
