@@ -46,6 +46,23 @@ def test_skipped_test_fails_in_ci_unless_allowed(tmp_path, ci, reason, summary):
     assert completed.returncode == ("failed" in summary)
 
 
+def test_skips_are_summarized_by_tool_and_uses_are_recorded(tmp_path, monkeypatch):
+    monkeypatch.setenv("TOOL_USES_FILE", str(tmp_path / "uses"))
+    (tmp_path / "test_tools.py").write_text(
+        "import pytest\nfrom optional_tools import require_tool\n"
+        "@pytest.mark.needs_tools('sh', 'no-such-tool')\ndef test_marker(): pass\n"
+        "@pytest.mark.parametrize('name', ['no-such-tool', 'sh'])\ndef test_call(name): require_tool(name)\n"
+    )
+    completed = run(sys.executable, "-m", "pytest", "-q", "-p", "optional_tools", ci="", cwd=tmp_path)
+    assert completed.stdout.splitlines()[1:-1] == ["skipped: 2 tests, because no-such-tool is not installed"]
+    assert (tmp_path / "uses").read_text().splitlines() == [
+        "sh\ttest_tools.py::test_marker",
+        "no-such-tool\ttest_tools.py::test_marker",
+        "no-such-tool\ttest_tools.py::test_call[no-such-tool]",
+        "sh\ttest_tools.py::test_call[sh]",
+    ]
+
+
 def test_skip_policy_plugin_is_registered(pytestconfig):
     assert pytestconfig.pluginmanager.is_registered(skip_policy)
 

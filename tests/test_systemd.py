@@ -5,7 +5,6 @@ exit with these codes.
 """
 
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -94,7 +93,7 @@ def test_unit_keeps_running_after_child_is_oom_killed():
     assert service()["OOMPolicy"] == "continue"
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="there is no systemd-analyze")
+@pytest.mark.needs_tools("systemd-analyze")
 def test_unit_passes_systemd_analyze_verify(tmp_path):
     unit = tmp_path / "danube-raft.service"
     unit.write_text(unit_text().replace("/opt/danube-raft/bin", str(Path(sys.executable).parent)))

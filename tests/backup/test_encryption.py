@@ -2,7 +2,6 @@
 
 import io
 import random
-import shutil
 import subprocess
 import sys
 
@@ -48,7 +47,7 @@ def test_age_tool_reads_and_writes_same_format(tmp_path, size):
         assert decrypt_bytes(encrypted, read_identities(identity_file)) == data
 
 
-@pytest.mark.skipif(not shutil.which("ssh-keygen"), reason="needs ssh-keygen")
+@pytest.mark.needs_tools("ssh-keygen")
 @pytest.mark.parametrize("key_type", ["ed25519", "rsa"])
 def test_ssh_keys_work_unless_they_have_a_passphrase(tmp_path, key_type):
     key, command = tmp_path / "key", ("ssh-keygen", "-q", "-a", "1", "-f", tmp_path / "key")

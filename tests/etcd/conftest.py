@@ -1,17 +1,14 @@
 """Fixtures: nodes that serve etcd clients, and the programs that `install` has installed."""
 
-import os
-from pathlib import Path
-
 import pytest
 from ports import free_ports
+from real_etcd_versions import installed_program
 from real_node import START_S, RealNode, until
 
 from danube_raft.node.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import TEST_NODE_SETTINGS, Cluster, reserve_ports
 from tests.etcd.gateway import await_another_leader, post_json, reported_leader
 
-INSTALL_DIR = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "etcd-clients"
 NODES = 3
 
 
@@ -71,10 +68,4 @@ def address(tmp_path_factory):
 @pytest.fixture(scope="session")
 def find_executable():
     """Finds an installed program, such as `bin/etcdctl`. Skips the test if it is not there."""
-
-    def find(name):
-        if not (INSTALL_DIR / name).exists():
-            pytest.skip(f"{name} is not installed; run tests/etcd/install")
-        return str(INSTALL_DIR / name)
-
-    return find
+    return installed_program

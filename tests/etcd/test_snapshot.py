@@ -63,9 +63,9 @@ def running_etcd(find_executable, directory, snapshot=None, options=()):
         f"--listen-client-urls=http://{address}",
         f"--advertise-client-urls=http://{address}",
     )
+    command = [find_executable("bin/server"), *member, *urls, *options, "--unsafe-no-fsync", "--bcrypt-cost=4"]
     guard = Guard()
     with directory.with_suffix(".log").open("wb") as log:
-        command = [find_executable("bin/server"), *member, *urls, *options, "--unsafe-no-fsync", "--bcrypt-cost=4"]
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         guard.watch(process.pid)

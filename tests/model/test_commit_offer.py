@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.skipif(not shutil.which("spin") or not shutil.which("cc"), reason="needs spin and cc")
+pytestmark = pytest.mark.needs_tools("spin", "cc")
 
 MODEL = Path(__file__).with_name("commit_offer.pml")
 TIMEOUT_S = 1_800

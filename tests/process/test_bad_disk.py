@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import pytest
-from failing_disk import failing_sync, tracing_obstacle
+from failing_disk import failing_sync, require_tracing
 from real_node import WAIT_S, RealNode, until
 
 from danube_raft.errors import DanubeRaftError
@@ -17,7 +17,12 @@ from danube_raft.errors import DanubeRaftError
 pytestmark = pytest.mark.process
 
 
-needs_strace = pytest.mark.skipif(bool(tracing_obstacle()), reason=tracing_obstacle() or "it works")
+needs_strace = pytest.mark.usefixtures("_tracing")
+
+
+@pytest.fixture(scope="module")
+def _tracing():
+    require_tracing()
 
 
 def log_writer_pid(node):

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,7 +34,7 @@ ETCD_MIXIN_METRICS = """
 """
 """All metrics that the dashboard and alerts of etcd 3.7 use."""
 
-needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="there is no promtool")
+needs_promtool = pytest.mark.needs_tools("promtool")
 
 
 def alerts():

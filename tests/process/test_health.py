@@ -1,7 +1,6 @@
 """/health, /ready and /metrics of a real node: while serving, while its processes are dead, and without a quorum."""
 
 import json
-import shutil
 import signal
 import subprocess
 from http.client import HTTPConnection
@@ -100,12 +99,10 @@ def test_frozen_kv_server_fails_readiness_but_not_yet_liveness(shared_node):
     until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready again")
 
 
+@pytest.mark.needs_tools("curl")
 def test_health_endpoint_works_with_curl(shared_node):
     """curl sends HTTP/1.1 with keep-alive, as many monitors do."""
-    curl = shutil.which("curl")
-    if curl is None:
-        pytest.skip("there is no curl here")
-    command = [curl, "-sS", "-m", "10", f"http://{shared_node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/health"]
+    command = ["curl", "-sS", "-m", "10", f"http://{shared_node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/health"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
     assert (result.returncode, result.stdout) == (0, '{"status": "ok", "reasons": []}\n')
 

@@ -6,11 +6,11 @@ Set UI_SCREENSHOTS to a directory to keep a screenshot of each view.
 import json
 import os
 import random
-import shutil
 import threading
 from pathlib import Path
 
 import pytest
+from optional_tools import require_tool
 from playwright.sync_api import expect, sync_playwright
 from real_node import embedded_node, until
 
@@ -20,7 +20,6 @@ from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 360, "height": 720}
 SERVICES = [
     {"name": f"service-{n}", "port": 8000 + n, "tls": n % 3 == 0, "owner": None, "zones": ["eu-1", "eu-2"]}
@@ -47,7 +46,7 @@ banner: "{MARKUP}
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(600, method="signal"),
-    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
+    pytest.mark.needs_tools("chromium"),
 ]
 
 
@@ -71,7 +70,10 @@ def store(web_ui):
 @pytest.fixture(scope="module")
 def browser():
     expect.set_options(timeout=30_000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=require_tool("chromium")) as browser,
+    ):
         yield browser
 
 

@@ -3,13 +3,13 @@ build lacks every system call that is newer than the oldest Linux that it suppor
 """
 
 import os
-import shutil
 import subprocess
 import tomllib
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from optional_tools import require_tool
 from real_node import RealNode
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
@@ -35,9 +35,7 @@ def run(*command, **variables):
 @pytest.fixture
 def python():
     """A temporary environment with a node's dependencies."""
-    micromamba = shutil.which("micromamba")
-    if micromamba is None:
-        pytest.skip("micromamba is not installed, so no Python of conda-forge was tried")
+    micromamba = require_tool("micromamba")
     with TemporaryDirectory(prefix="danube-raft-python-") as directory:
         prefix, cache = Path(directory, "python"), f"{directory}/cache"
         create = ("create", "--yes", "--quiet", "--no-pyc", "--prefix", prefix, *CHANNEL_OPTIONS, f"python={VERSION}")

@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import textwrap
@@ -67,7 +66,7 @@ def documented_script(node, config):
 
 
 @needs_root
-@pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux")
+@pytest.mark.needs_tools("runuser", "setpriv")
 def test_documented_restore_works_for_service_user(public_dir):
     node, config, home = ServiceNode(public_dir / "data"), public_dir / "node.yaml", public_dir / "home"
     read_as_user = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]

@@ -1,24 +1,23 @@
 """The web UI in a real browser, against a real cluster with authentication enabled."""
 
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
 from cluster_keys import ClusterKeys
+from optional_tools import require_tool
 from playwright.sync_api import expect, sync_playwright
 from real_cluster import RealCluster
 from real_node import WAIT_S, until
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(600, method="signal"),
-    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
+    pytest.mark.needs_tools("chromium"),
 ]
 
 
@@ -148,7 +147,7 @@ def test_web_ui_works_for_mobile_viewer_and_keyboard_admin(tmp_path, monkeypatch
         RealCluster(tmp_path, cluster_key_file=keys.path) as cluster,
         cluster.store(1) as store,
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=CHROMIUM) as browser,
+        playwright.chromium.launch(executable_path=require_tool("chromium")) as browser,
     ):
         for key, value in (
             (f"/topics/{MARKUP}", MARKUP),

@@ -6,6 +6,7 @@ import pytest
 from crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_image
 from crash_trial import BEFORE, Crash, build_shim, check_crash_states, recover_state, run_workload
 from crash_workload import expected_states, numbered_steps
+from optional_tools import require_tool
 
 SAMPLE = 17
 """The sampling interval over the calls. The script tests all of them."""
@@ -13,10 +14,8 @@ SAMPLE = 17
 
 @pytest.fixture(scope="module")
 def shim(tmp_path_factory):
-    library = build_shim(tmp_path_factory.mktemp("shim"))
-    if library is None:
-        pytest.skip("no C compiler here")
-    return library
+    require_tool("cc")
+    return build_shim(tmp_path_factory.mktemp("shim"))
 
 
 def test_workload_without_crash_persists_final_state(shim, tmp_path):

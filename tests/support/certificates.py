@@ -5,10 +5,13 @@ import ssl
 import subprocess
 from pathlib import Path
 
+from optional_tools import require_tool
+
 TLS_GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "etcd-tls.md"
 
 
 def _run(directory, *command):
+    require_tool("openssl")
     subprocess.run(command, cwd=directory, check=True, capture_output=True, timeout=60)
 
 

@@ -4,24 +4,22 @@ This does not model what the kernel would do to the file's pages. tests/storage 
 """
 
 import contextlib
-import shutil
 import signal
 import subprocess
 from functools import cache
 
+import pytest
+from optional_tools import require_tool
 from real_node import WAIT_S, until
 from skip_policy import NO_TRACING
 
 
 @cache
-def tracing_obstacle():
-    """The reason why processes cannot be traced here, or "" if they can."""
-    if shutil.which("strace") is None:
-        return "strace is not installed"
-    probe = subprocess.run(
-        ["strace", "-qq", "-e", "trace=none", "true"], capture_output=True, timeout=WAIT_S, check=False
-    )
-    return "" if probe.returncode == 0 else NO_TRACING
+def require_tracing():
+    """Skip the test unless processes can be traced here."""
+    command = [require_tool("strace"), "-qq", "-e", "trace=none", "true"]
+    if subprocess.run(command, capture_output=True, timeout=WAIT_S, check=False).returncode:
+        pytest.skip(NO_TRACING)
 
 
 @contextlib.contextmanager

@@ -5,21 +5,21 @@ script calls `set_up_namespaces` first. No process in the namespaces outlives th
 """
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from other_user import needs_root
 from skip_policy import NO_NAMESPACES
 
 NAME_SERVER = "127.0.0.53"
 """The only name server. A test that binds port 53 there controls how lookups fail."""
 
-needs_namespaces = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("unshare") or not shutil.which("ip"),
-    reason="needs root, unshare and ip: it gives nodes other names",
-)
+
+def needs_namespaces(test):
+    """Skip a test unless it can create namespaces, which requires root."""
+    return needs_root(pytest.mark.needs_tools("unshare", "ip")(test))
 
 
 def run_in_namespaces(file, directory, wait_s):

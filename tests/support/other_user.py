@@ -10,7 +10,7 @@ import pytest
 
 USER = pwd.getpwnam("nobody")
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="this user is not root")
 
 
 @contextmanager

@@ -2,6 +2,8 @@
 
 import subprocess
 
+from optional_tools import require_tool
+
 _CA_CONFIG = """
 [ca]
 default_ca = peers
@@ -72,4 +74,5 @@ class PeerCa:
         return str(self.directory / "crl.der")
 
     def _openssl(self, *arguments):
-        subprocess.run(("openssl", *arguments), cwd=self.directory, check=True, capture_output=True, timeout=60)
+        command = (require_tool("openssl"), *arguments)
+        subprocess.run(command, cwd=self.directory, check=True, capture_output=True, timeout=60)

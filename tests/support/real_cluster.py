@@ -54,21 +54,26 @@ reused PID is left alone.
 
 
 class Guard:
-    """A separate process that outlives this one just long enough to kill the registered processes."""
+    """A separate process that outlives this one just long enough to kill the registered processes.
+
+    It starts with the first registration, so a test that is skipped before that leaves nothing to close.
+    """
 
     def __init__(self):
-        self._process = subprocess.Popen(
-            [sys.executable, "-S", "-c", GUARD], stdin=subprocess.PIPE, text=True, start_new_session=True
-        )
+        self._process = None
 
     def watch(self, pid):
+        self._process = self._process or subprocess.Popen(
+            [sys.executable, "-S", "-c", GUARD], stdin=subprocess.PIPE, text=True, start_new_session=True
+        )
         started = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[19]
         self._process.stdin.write(f"{pid} {started}\n")
         self._process.stdin.flush()
 
     def close(self):
-        self._process.stdin.close()
-        self._process.wait(WAIT_S)
+        if self._process is not None:
+            self._process.stdin.close()
+            self._process.wait(WAIT_S)
 
 
 class ClusterNode(RealNode):

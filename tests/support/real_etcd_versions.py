@@ -1,12 +1,20 @@
-"""The programs of etcd 3.4 to 3.7, which `tests/etcd/install` installs."""
+"""The programs of etcd 3.4 to 3.7 and etcd's clients, which `tests/etcd/install` installs."""
 
-import os
-from pathlib import Path
-
-import pytest
+from optional_tools import require_cached_tool
 
 ETCD_VERSIONS = ("3.4", "3.5", "3.6", "3.7")
-CACHE_DIR = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft"
+INSTALL_SCRIPT = "tests/etcd/install"
+TOOL_BY_PATH = {
+    **dict.fromkeys(("bin/server", "bin/etcdctl", "bin/etcdutl"), f"etcd {ETCD_VERSIONS[-1]}"),
+    "bin/recipes": "etcd's Go client",
+    "python/bin/python": "the environment of etcd's Python clients",
+}
+
+
+def installed_program(path):
+    """The absolute path of a client or of the newest etcd, such as `bin/etcdctl`. Skips the test if it is missing."""
+    name = TOOL_BY_PATH.get(path, path.rpartition("/")[2])
+    return require_cached_tool(name, f"etcd-clients/{path}", INSTALL_SCRIPT)
 
 
 def etcd_program(version, name="etcd"):
@@ -15,11 +23,9 @@ def etcd_program(version, name="etcd"):
     Version 3.4 has no `etcdutl`, and its `etcdctl` restores snapshots. 3.5 and 3.6 use the `etcdctl` of 3.7.
     """
     if version == "3.4":
-        path = CACHE_DIR / "etcd-versions" / version / "bin" / ("etcd" if name == "etcd" else "etcdctl")
+        file_name = "etcd" if name == "etcd" else "etcdctl"
     else:
-        is_newest = version == ETCD_VERSIONS[-1] or name == "etcdctl"
-        directory = CACHE_DIR / "etcd-clients" if is_newest else CACHE_DIR / "etcd-versions" / version
-        path = directory / "bin" / ("server" if name == "etcd" else name)
-    if not path.exists():
-        pytest.skip(f"{name} {version} is not installed; run tests/etcd/install")
-    return str(path)
+        file_name = "server" if name == "etcd" else name
+        if version == ETCD_VERSIONS[-1] or name == "etcdctl":
+            return installed_program(f"bin/{file_name}")
+    return require_cached_tool(f"etcd {version}", f"etcd-versions/{version}/bin/{file_name}", INSTALL_SCRIPT)

@@ -9,13 +9,12 @@ import os
 import subprocess
 from pathlib import Path
 
-import pytest
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
+from optional_tools import require_cached_tool
 from ports import free_ports
 from real_node import START_S, WAIT_S, run_command, until
 
-TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft" / "backup-tools" / "bin"
 SERVICES = ("master", "volume", "filer")
 BUCKET, ACCESS_KEY_ID, SECRET = "backups", "TESTACCESSKEYID", "test-secret-f3a9c1"
 LIMITED_ACCESS_KEY_ID = "TESTLIMITEDKEYID"
@@ -24,9 +23,7 @@ LIMITED_ACCESS_KEY_ID = "TESTLIMITEDKEYID"
 
 def find_tool(name):
     """The path of an installed program. Skips the test if it is missing."""
-    if not (TOOLS / name).exists():
-        pytest.skip(f"{name} is not installed: run tests/backup/install")
-    return str(TOOLS / name)
+    return require_cached_tool(name, f"backup-tools/bin/{name}", "tests/backup/install")
 
 
 class S3Server:

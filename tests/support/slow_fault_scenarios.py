@@ -9,7 +9,7 @@ import math
 import signal
 import time
 
-from failing_disk import failing_sync, tracing_obstacle
+from failing_disk import failing_sync, require_tracing
 from fault_scenarios import SLOW_NEXT_WRITE_MAX_S, FaultScenario, await_restart, lose_disk
 from real_cluster import PROCESSES, RealCluster
 from real_node import WAIT_S, is_running
@@ -77,7 +77,7 @@ def fail_log(choose_node):
     """
 
     def inject(cluster):
-        assert not tracing_obstacle(), tracing_obstacle()
+        require_tracing()
         node = choose_node(cluster)
         process, old_consensus, writer = node.process, node.child("consensus"), node.child("log-writer")
         with failing_sync(node):
@@ -107,7 +107,7 @@ def fail_snapshots(choose_node):
     """
 
     def inject(cluster):
-        assert not tracing_obstacle(), tracing_obstacle()
+        require_tracing()
         node = choose_node(cluster)
         children = [node.child(role) for role in PROCESSES]
         failures = node.count_in_log(FAILED_SNAPSHOT)
