@@ -168,7 +168,7 @@ def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, w
     }
     text = escape_controls(holder_value) if isinstance(holder_value, str) else format_value(holder.raw)
     if holder_value in (None, ""):  # a client acquired the lock without a value
-        text = f"lease {holder.key.rpartition('/')[2]}"
+        text = f"lease {holder.lease or holder.key.rpartition('/')[2]}"
     summary = (
         f"released the lock held by {text} since {held_since_text}"
         if was_released

@@ -19,7 +19,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
-from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_LEASE_ID
+from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user_record, rejection_reason
@@ -191,12 +191,6 @@ def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
         plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = int(target.value)
 
 
-def is_lock_key(key: bytes, lease: int) -> bool:
-    """Whether the last segment of `key` is its lease ID: decimal for native locks, signed hexadecimal for etcd's."""
-    signed_id = lease if lease < FIRST_NEGATIVE_LEASE_ID else lease - MAX_LEASE_ID - 1
-    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed_id))
-
-
 def is_too_large(version: KeyVersion) -> bool:
     """Whether no request can write this version. Only a migration from etcd creates such versions."""
     return rejection_reason(version.key, len(version.key) + len(version.value)) is not None
@@ -209,7 +203,7 @@ def _skip_reason(change: KeyRestore, lease_rule: LeaseRule) -> SkipReason | None
             continue
         if key.startswith(_USERS_PREFIX) or (key.startswith(_USER_COPIES_PREFIX) and is_user_record(version.value)):
             return SkipReason.USER
-        if is_lock_key(key, version.lease):
+        if ends_with_lease_id(key, version.lease):
             return SkipReason.LOCK
     if target is not None and is_too_large(target):
         return SkipReason.TOO_LARGE

@@ -26,6 +26,7 @@ from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
+from danube_raft.wire.lock_keys import ends_with_lease_id
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import LEVELS, CheckResult, run_checks
@@ -38,7 +39,6 @@ from ..json_text import parse_json
 from ..migrate.dump_format import Dump
 from ..options import parse_duration_ms
 from ..output import format_key
-from ..restore.plan import is_lock_key
 from . import dump_file, folder_delete
 from .fields import Query, key_field, key_json, parse_number, record_json
 from .leases import list_leases
@@ -422,7 +422,7 @@ class UiApi:
                     "To take it from that lease, run `danube-raft restore` with --include-leased"
                 )
             step = Key(key).put(old_record.raw or b"", keep_lease=True)
-        elif is_lock_key(key_bytes(key), old_record.lease):
+        elif ends_with_lease_id(key_bytes(key), old_record.lease):
             raise InvalidArgument(
                 "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
             )

@@ -21,12 +21,13 @@ from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
+from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..commands.key_history import retained_changes
 from ..diagnostics.space import node_quota_bytes
 from ..output import shell_quote
 from ..restore.cluster import RestoreScope, record_to_key_version
-from ..restore.plan import KeyRestore, LeaseRule, RestorePlan, SkipReason, build_plan, is_lock_key
+from ..restore.plan import KeyRestore, LeaseRule, RestorePlan, SkipReason, build_plan
 from ..restore.undo import UndoObstacle, find_undo_obstacles
 from .bulk_write import CONFLICT_REASON, MAX_LISTED_KEYS, apply_plan, key_groups_json
 from .fields import key_json
@@ -55,10 +56,10 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     leases = {change.key: change.current.lease for change in plan.changes if change.current and change.current.lease}
     caveats = {
         "held by a lock or an election. Deleting releases it, and Undo does not restore it": [
-            key for key, lease in leases.items() if is_lock_key(key, lease)
+            key for key, lease in leases.items() if ends_with_lease_id(key, lease)
         ],
         "attached to a lease or a TTL. Undo needs the lease to be alive, and never restores a key with a TTL": [
-            key for key, lease in leases.items() if not is_lock_key(key, lease)
+            key for key, lease in leases.items() if not ends_with_lease_id(key, lease)
         ],
         "in a folder of counters or users. Counters and users are not deleted": [
             change.key for change in plan.changes if change.key.startswith(_RESERVABLE_PREFIXES)

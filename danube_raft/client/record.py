@@ -8,7 +8,7 @@ of a delete event. `raw` distinguishes a stored null from a missing value.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import index
 from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
@@ -19,6 +19,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.key_operations import PutOpResult
+from danube_raft.wire.lock_keys import is_waiter
 from danube_raft.wire.records import WireEvent, WireRecord
 
 WatchT = TypeVar("WatchT")
@@ -221,11 +222,35 @@ class QueuePosition(NamedTuple):
         return self.ahead == 0
 
 
+@dataclass(frozen=True, slots=True)
+class _WaiterCodec:
+    """The codec of a lock's waiter. etcd clients and the command line write text, or no value, in the same queue."""
+
+    codec: Codec
+
+    def encode(self, value: Any) -> bytes:
+        return self.codec.encode(value)
+
+    def decode(self, data: bytes) -> Any:
+        try:
+            return self.codec.decode(data)
+        except (InvalidArgument, ValueError):
+            pass
+        try:
+            return data.decode() or None
+        except UnicodeDecodeError:
+            return data
+
+
+def with_waiter_codec(record: Record) -> Record:
+    """Return the record with a fallback for values that its codec rejects: text, else bytes, and None if empty."""
+    return replace(record, codec=_WaiterCodec(record.codec))
+
+
 def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
-    """Select the queue entries from the records under a lock's name, in queue order. The first entry is the holder."""
-    lease_id_offset = len(name) + 1
-    entries = [record for record in records if isinstance(record.key, str) and record.key[lease_id_offset:].isdigit()]
-    return sorted(entries, key=lambda record: (record.create_revision, record.key))
+    """Select the waiters from the records under a lock's name, in queue order. The first waiter is the holder."""
+    waiters = [with_waiter_codec(record) for record in records if is_waiter(name + "/", record.key, record.lease)]
+    return sorted(waiters, key=lambda record: (record.create_revision, record.key))
 
 
 def lease_id(lease: SupportsIndex) -> int:

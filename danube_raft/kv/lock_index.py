@@ -17,20 +17,19 @@ from typing import NamedTuple
 from sortedcontainers import SortedList
 
 from danube_raft.errors import InvalidArgument, RequestTooLarge
-from danube_raft.kv import limits
 from danube_raft.kv.history import History
-from danube_raft.kv.locks import is_native_waiter_key
 from danube_raft.kv.prefixes import PrefixTable
 from danube_raft.kv.record import Record
 from danube_raft.kv.results import TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, prefix_range
-from danube_raft.wire.records import CREATE_REVISION, KEY
+from danube_raft.wire.lock_keys import is_waiter
+from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
 
 MAX_UNINDEXED_KEYS = 16
 """A queue with up to this many keys under its name is sorted for each request."""
-MAX_KEYS_PER_ETCD_LOCK = 20_000
-"""Maximum keys in a queue of etcd clients, because other requests wait while a queue is sorted. The etcd port reads a
-longer queue in pages."""
+MAX_KEYS_PER_QUEUE = 20_000
+"""Maximum keys under a lock's name, because other requests wait while a queue is sorted. The etcd port reads a longer
+queue in pages. It exceeds `limits.MAX_KEYS_PER_LOCK`, so etcd clients that join later do not evict native waiters."""
 MAX_INDEX_SIZE = 250_000
 """Maximum waiters in all indexed queues, plus `MAX_UNINDEXED_KEYS` per queue. The longest queue is dropped first."""
 MAX_FOLLOW_WORK_UNITS = 10_000
@@ -38,22 +37,22 @@ MAX_FOLLOW_WORK_UNITS = 10_000
 
 
 class QueueId(NamedTuple):
-    """Selects the waiters of a queue. For etcd clients, every key with the prefix is a waiter."""
+    """Selects the keys that a client waits for: the lock's waiters, or for etcd clients every key with the prefix."""
 
     prefix: AnyKey
     is_native: bool
 
-    def includes(self, key: AnyKey) -> bool:
-        """Whether a key that has the prefix is a waiter."""
-        return not self.is_native or is_native_waiter_key(key, len(self.prefix))
+    def includes(self, record: Record) -> bool:
+        """Whether a record whose key has the prefix is in the queue."""
+        return not self.is_native or is_waiter(str(self.prefix), record[KEY], record[LEASE])
 
 
 class LockQueue:
     """The keys of a lock's waiters, holder first. Keys that were created in one transaction are in key order."""
 
     def __init__(self, history: History, queue_id: QueueId) -> None:
-        keys = filter(queue_id.includes, history.keys(*prefix_range(queue_id.prefix)))
-        self._create_revisions = {key: history.records[key][CREATE_REVISION] for key in keys}
+        records = map(history.records.__getitem__, history.keys(*prefix_range(queue_id.prefix)))
+        self._create_revisions = {record[KEY]: record[CREATE_REVISION] for record in filter(queue_id.includes, records)}
         self._waiters = SortedList(zip(self._create_revisions.values(), self._create_revisions, strict=True))
 
     def __len__(self) -> int:
@@ -97,16 +96,16 @@ class LockIndex:
     def read_native_queue(self, history: History, name: str) -> LockQueue:
         """Return the queue of a native lock. Raises InvalidArgument if its name has too many keys under it."""
         key_count = history.count(*prefix_range(name + "/"))
-        if key_count > limits.MAX_KEYS_PER_LOCK:
+        if key_count > MAX_KEYS_PER_QUEUE:
             raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
         return self._read_queue(history, QueueId(name + "/", is_native=True), key_count)
 
     def read_etcd_queue(self, history: History, prefix: AnyKey) -> LockQueue:
         """Return all keys with a prefix as a queue. Raises RequestTooLarge if there are too many."""
         key_count = history.count(*prefix_range(prefix))
-        if key_count > MAX_KEYS_PER_ETCD_LOCK:
+        if key_count > MAX_KEYS_PER_QUEUE:
             raise RequestTooLarge(
-                f"the lock's name has more than {MAX_KEYS_PER_ETCD_LOCK} keys under it: read them with range",
+                f"the lock's name has more than {MAX_KEYS_PER_QUEUE} keys under it: read them with range",
                 TOO_MANY_LOCK_KEYS,
             )
         return self._read_queue(history, QueueId(prefix, is_native=False), key_count)
@@ -160,11 +159,10 @@ class LockIndex:
         self._enforce_size_limit()
 
     def _update(self, queue_id: QueueId, key: AnyKey, record: Record | None) -> None:
-        if queue_id.includes(key):
-            queue = self._queues[queue_id]
-            self._size -= len(queue)
-            queue.update(key, record)
-            self._size += len(queue)
+        queue = self._queues[queue_id]
+        self._size -= len(queue)
+        queue.update(key, record if record is not None and queue_id.includes(record) else None)
+        self._size += len(queue)
 
     def _drop(self, queue_id: QueueId) -> None:
         self._size -= len(self._queues.pop(queue_id)) + MAX_UNINDEXED_KEYS

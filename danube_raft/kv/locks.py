@@ -4,9 +4,7 @@ The key `NAME/LEASE` is a lease's entry (a *waiter*) in the queue of the lock NA
 lock, and its `create_revision` is the fencing token. An entry leaves the queue when its key is deleted, by a client or
 together with its lease. A lock therefore needs no state of its own, and works with `get`, `watch` and transactions.
 
-Whether a key is a queue entry depends only on its name. If it depended on the lease in its record, a put without a
-lease would pass the lock to the next waiter, and a later put with the lease would restore the old entry. Two clients
-would then hold the lock.
+Native clients and etcd clients share the queue. `wire/lock_keys.py` defines which keys are waiters.
 """
 
 from __future__ import annotations
@@ -19,14 +17,17 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
-from danube_raft.kv.record import Record
 from danube_raft.kv.results import TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
 from danube_raft.wire.lease_operations import LockRow
+from danube_raft.wire.lock_keys import ends_with_lease_id, is_waiter
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
 
 MAX_LOCK_LIST_WORK_UNITS = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
+
+KEY_COLLISION_FEATURE_LEVEL = 5
+"""From this level on, a lock request cannot take over the waiter key of another lease."""
 
 waiter_sort_key = itemgetter(CREATE_REVISION, KEY)
 """Sort key of a lock's queue entries."""
@@ -43,11 +44,6 @@ def check_queue_capacity(history: History, name: str) -> None:
         raise InvalidArgument(error_message(InvalidArgument.code, TOO_MANY_LOCK_KEYS), TOO_MANY_LOCK_KEYS)
 
 
-def is_native_waiter_key(key: AnyKey, lease_id_offset: int) -> bool:
-    """Whether a key under a lock's name is a queue entry of a native client: it ends with a decimal lease ID."""
-    return isinstance(key, str) and key[lease_id_offset:].isascii() and key[lease_id_offset:].isdigit()
-
-
 def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[LockRow], int]:
     """Return the held locks whose keys all start with `prefix`, sorted by name, and the number of keys visited.
 
@@ -62,7 +58,7 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
         if keys_visited > MAX_LOCK_LIST_WORK_UNITS:
             break
         records = [history.records[key] for key in keys]
-        waiters = [record for record in records if _is_waiter(record, name)]
+        waiters = [record for record in records if is_waiter(name + "/", record[KEY], record[LEASE])]
         if waiters:
             holder = min(waiters, key=waiter_sort_key)
             lease = leases.get(holder[LEASE])
@@ -74,13 +70,12 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
 def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
     """Return the names of the locks under a prefix, and the work done to find them.
 
-    Lock names are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal
-    or, as etcd clients write it, in hexadecimal.
+    Lock names are not indexed. A lock is found by a waiter whose key ends with the ID of its own lease.
     """
     names, work_units = set(), 0
     for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LOCK_LIST_WORK_UNITS + 1):
         work_units += 1
-        if lease and isinstance(key, str) and key.endswith((f"/{lease}", f"/{lease:x}")):
+        if lease and isinstance(key, str) and ends_with_lease_id(key, lease):
             name = key.rpartition("/")[0]
             if has_prefix(name + "/", prefix):
                 names.add(name)
@@ -99,9 +94,3 @@ def _iter_leased_keys(history: History, leases: Leases, prefix: AnyKey) -> Itera
             yield "", 0
         else:
             yield from ((key, lease.id) for key in lease.keys)
-
-
-def _is_waiter(record: Record, name: str) -> bool:
-    """Whether a record under the lock's name is a queue entry of a native client or an etcd client."""
-    key, lease_id_offset = record[KEY], len(name) + 1
-    return is_native_waiter_key(key, lease_id_offset) or key[lease_id_offset:] == f"{record[LEASE]:x}"

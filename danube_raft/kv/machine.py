@@ -28,6 +28,7 @@ from danube_raft.errors import (
     Compacted,
     InvalidArgument,
     LeaseExists,
+    LeaseNotFound,
     NoSpace,
     Rejected,
     RequestTooLarge,
@@ -38,11 +39,12 @@ from danube_raft.kv import limits
 from danube_raft.kv.digests import Report
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import LeaseState
-from danube_raft.kv.locks import check_queue_capacity, waiter_key
+from danube_raft.kv.locks import KEY_COLLISION_FEATURE_LEVEL, check_queue_capacity, waiter_key
 from danube_raft.kv.quota import find_lease_renewed_by_put, txn_steps_consume_quota
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import (
     ALARM_ACTIVE,
+    LOCK_KEY_COLLISION,
     RESERVED_KEY,
     RESULT_FIELDS_INDEX,
     Result,
@@ -81,6 +83,7 @@ from danube_raft.wire.entry import (
     Entry,
 )
 from danube_raft.wire.limits import MAX_KEY_BYTES
+from danube_raft.wire.lock_keys import is_key_collision
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION
@@ -292,14 +295,18 @@ class Machine(ReplicatedState):
             raise RequestTooLarge
         self._check_not_reserved(key)
         old_record = self.history.records.get(key)
-        if old_record is None or old_record[LEASE] != lease or old_record[VALUE] != value:
+        attached_lease = 0 if old_record is None else old_record[LEASE]
+        if self.feature_level >= KEY_COLLISION_FEATURE_LEVEL and is_key_collision(key, attached_lease, lease):
+            # After this error, the clients of every release queue again with a new lease.
+            raise LeaseNotFound(details=LOCK_KEY_COLLISION)
+        if old_record is None or attached_lease != lease or old_record[VALUE] != value:
             self._check_space()
             if old_record is None:
                 if client_seen_revision and self.history.may_have_deleted_key_since(key, client_seen_revision):
                     # The client may have left the queue since it sent this, and would hold the lock unknowingly.
                     raise Timeout
                 check_queue_capacity(self.history, name)
-            self.leases.move_key_between_leases(key, 0 if old_record is None else old_record[LEASE], lease)
+            self.leases.move_key_between_leases(key, attached_lease, lease)
             self._write_record(key, old_record, value, lease)
         return lease_ops.LockResult(fencing_token=self.history.records[key][CREATE_REVISION])
 

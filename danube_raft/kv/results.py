@@ -34,6 +34,7 @@ VALUE_OVERHEAD_BYTES = 40
 costs as much here as in the history (see `kv/record.py`)."""
 
 TOO_MANY_LOCK_KEYS = "too many keys below the lock"
+LOCK_KEY_COLLISION = "lock key collision"
 NO_SUCH_KEY = "no such key"
 KEY_IS_NOT_A_COUNTER = "no counter"
 RESERVED_KEY = "reserved key"
@@ -60,6 +61,8 @@ EXPOSED_NODE_MESSAGE = (
 _MESSAGES_BY_DETAILS = {
     TOO_MANY_LOCK_KEYS: f"the limit of {limits.MAX_KEYS_PER_LOCK} keys under the lock's name is reached: choose a "
     "name with no other keys under it",
+    LOCK_KEY_COLLISION: "cannot join the lock's queue, because a waiter with another lease has the same key: retry "
+    "with a new lease",
     NO_SUCH_KEY: "a put cannot keep the value or lease of a key that does not exist",
     KEY_IS_NOT_A_COUNTER: "an ordinary key already has this counter's name: choose another counter name, or "
     "delete the key",
@@ -149,7 +152,7 @@ def error_message(code: int, details: Any) -> str:
             return f"the store is at revision {revision}"
         case errors.InvalidArgument.code, int(remaining_ids):
             return f"the counter has {remaining_ids} IDs left"
-        case errors.InvalidArgument.code, str(problem):
+        case errors.InvalidArgument.code | errors.LeaseNotFound.code, str(problem):
             return _MESSAGES_BY_DETAILS[problem]
         case errors.NoSpace.code, "alarm":
             return "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"

@@ -6,6 +6,7 @@ Where to start:
     declarations.py how an operation is declared: its arguments, result and required permissions
     operations.py   the table of all operations; `*_operations.py` and `transactions.py` declare them
     records.py      the fields of records and events
+    lock_keys.py    which keys are the waiters of a lock
     peer.py         messages between nodes, including Raft's
     local.py        messages between the processes of one node
     status.py       the status reports of processes and nodes

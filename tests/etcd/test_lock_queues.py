@@ -19,12 +19,12 @@ from danube_raft.kv import lock_index
 from danube_raft.node.etcd import election, locks, messages, queue_scan
 from danube_raft.node.etcd.records import EtcdError, translate_error
 from danube_raft.node.etcd.service import Client, NodeRequest
-from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
 from danube_raft.wire.byte_key import key_bytes
-from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_REVISION, REPLY_STATUS
+from danube_raft.wire.client import REPLY_REVISION, REPLY_STATUS
 from danube_raft.wire.key_operations import CompactOp, DeleteOp, PutOp
 from danube_raft.wire.records import KEY
 from danube_raft.wire.transactions import PutStep, TxnOp
+from tests.etcd.stepped_link import SteppedLink
 
 SETTLE_MS = 10
 NAME = b"job"
@@ -40,32 +40,7 @@ LeaderRequest = messages.METHODS["/v3electionpb.Election/Leader"].request
 
 @pytest.fixture
 def small_index(monkeypatch):
-    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", 2)
-
-
-class SteppedLink:
-    """A `NodeLink` to a stepped node."""
-
-    def __init__(self, node):
-        self.node = node
-        self.op_names = set()
-        self._callbacks = {}
-
-    def request(self, user, op, arguments, on_reply, consistency, timeout_ms):
-        request_id = self.node.send(op, *arguments, consistency=consistency, timeout_ms=timeout_ms)
-        self._callbacks[request_id] = on_reply
-        self.op_names.add(op)
-        return request_id
-
-    def abandon(self, request_id):
-        self._callbacks.pop(request_id)(CONNECTION_LOST_REPLY)
-
-    def deliver_replies(self):
-        replies = self.node.replies.pop(ENVELOPE, [])
-        for reply in replies:
-            if on_reply := self._callbacks.pop(reply[REPLY_REQUEST_ID], None):
-                on_reply(reply)
-        return bool(replies)
+    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_QUEUE", 2)
 
 
 class Contenders:
@@ -167,7 +142,7 @@ def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
 @pytest.mark.parametrize("max_indexed_keys", [20, 1_000])
 def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed, max_indexed_keys, monkeypatch):
     """Plain keys stand for the Go client's recipes and for locks with nested names. They leave like any waiter."""
-    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", max_indexed_keys)
+    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_QUEUE", max_indexed_keys)
     rng, contenders = random.Random(seed), Contenders("Lock", 60)
     queue, expected_holders = {}, []
     """By key, in queue order: the lease of a call that has not returned yet, or None."""
@@ -294,9 +269,9 @@ def test_scan_equals_index_on_random_queue(seed, monkeypatch):
     predecessors = set()
     for _ in range(25):
         for key in (None, *rng.sample(keys, 3)):
-            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", len(keys))
+            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_QUEUE", len(keys))
             indexed_result = run_search(locks.find_waiter(NAME, key), send_directly(node))
-            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_ETCD_LOCK", -1)
+            monkeypatch.setattr(lock_index, "MAX_KEYS_PER_QUEUE", -1)
             assert run_search(locks.find_waiter(NAME, key), send_directly(node)) == indexed_result
             predecessors.add(indexed_result[1])
         steps = [

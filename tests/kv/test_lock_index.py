@@ -9,7 +9,7 @@ from kv_driver import Driver
 from danube_raft.kv import lock_index
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.byte_key import ByteKey, has_prefix, key_bytes
-from danube_raft.wire.records import CREATE_REVISION
+from danube_raft.wire.records import CREATE_REVISION, LEASE
 
 NAMES = ("/a", "/a/1", "/ab", "/é")
 PREFIXES = (*[name + "/" for name in NAMES], "/", ByteKey(b"/\xff/"))
@@ -25,7 +25,7 @@ def change_store(store, rng):
     keys = sorted({key_bytes(rng.choice(PREFIXES)) + rng.choice(SUFFIXES) for _ in range(4)})
     choice = rng.random()
     if choice < 0.4:
-        store.execute("put", rng.choice(keys), b"")
+        store.execute("put", rng.choice(keys), b"", False, rng.choice((0, 0x1F)))
     elif choice < 0.6:
         store.execute("txn", (), tuple(("put", key, b"") for key in keys))
     elif choice < 0.93:
@@ -43,6 +43,7 @@ def test_indexed_queue_equals_sorted_read(monkeypatch, seed):
     monkeypatch.setattr(lock_index, "MAX_INDEX_SIZE", rng.choice((40, 10_000)))
     monkeypatch.setattr(lock_index, "MAX_FOLLOW_WORK_UNITS", rng.choice((12, 10_000)))
     store, index = Driver(), LockIndex()
+    store.execute("lease_grant", 10_000, 0x1F)
     history, reused_count = store.machine.history, 0
     for _ in range(300):
         for _ in range(rng.randrange(4)):
@@ -56,7 +57,11 @@ def test_indexed_queue_equals_sorted_read(monkeypatch, seed):
         else:
             name = rng.choice(NAMES)
             queue, pattern = index.read_native_queue(history, name), name.encode() + rb"/[0-9]+"
-            expected = [key for key in read_sorted_keys(history, name) if re.fullmatch(pattern, key_bytes(key))]
+            expected = [
+                key
+                for key in read_sorted_keys(history, name)
+                if re.fullmatch(pattern, key_bytes(key)) or (key == f"{name}/1f" and history.records[key][LEASE])
+            ]
         assert [queue[position] for position in range(len(queue))] == expected
         assert {key: queue.find_position(key) for key in history.records} == dict.fromkeys(history.records) | {
             key: position for position, key in enumerate(expected)

@@ -4,7 +4,7 @@ import pytest
 from kv_driver import Driver, request
 
 from danube_raft import errors
-from danube_raft.kv import limits, machine, transaction
+from danube_raft.kv import limits, lock_index, machine, transaction
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
@@ -102,6 +102,30 @@ def test_other_keys_under_lock_name_are_not_waiters(store):
     assert lock(store, "/a", 3)[1] == 0
 
 
+def test_lock_waits_for_etcd_holder_whose_key_has_another_lease(store):
+    """Go's `ResumeElection` attaches the leader's key to the lease of a new session."""
+    store.execute("lease_grant", 10_000, 0x1000000000000A)
+    for lease in (0x1000000000000A, 2, 0):
+        store.execute("put", "/a/1000000000000a", b"", False, lease)
+        assert lock(store, "/a", 1)[1] == 1
+
+
+@pytest.mark.parametrize("level", [4, 5])
+def test_lock_cannot_take_over_key_of_etcd_waiter_from_level_5(level):
+    """Lease 10 in decimal and lease 16 in hexadecimal are the same key. Level 4 must apply as release 0.4.0 does."""
+    store = Driver(level)
+    for lease in (10, 16):
+        store.execute("lease_grant", 10_000, lease)
+    store.execute("put", "/a/10", b"", False, 16)
+    if level == 5:
+        with pytest.raises(errors.LeaseNotFound, match="retry with a new lease"):
+            lock(store, "/a", 10)
+    else:
+        lock(store, "/a", 10)
+    assert store.machine.history.records["/a/10"][5] == (16 if level == 5 else 10)
+    store.check_equal()
+
+
 def test_put_to_holder_key_does_not_release_lock(store):
     """If the lock passed on when the key lost its lease, the first holder could regain it with its old token."""
     token, _ = lock(store, "/a", 1)
@@ -126,7 +150,9 @@ def test_full_lock_queue_rejects_new_waiters(store, monkeypatch):
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
         lock(store, "/a", 3)
     assert lock(store, "/a", 2)[1] == 1
-    store.execute("put", "/a/others", b"")
+    store.execute("put", "/a/1000000000000a", b"")
+    assert lock(store, "/a", 2)[1] == 1, "an etcd client has joined beyond the limit"
+    monkeypatch.setattr(lock_index, "MAX_KEYS_PER_QUEUE", 2)
     with pytest.raises(errors.InvalidArgument, match="choose a name"):
         LockIndex().read_native_queue(store.machine.history, "/a")
 

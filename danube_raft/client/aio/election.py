@@ -30,6 +30,10 @@ class AsyncElection:
         return AsyncLock(self._store, self.name, ttl_ms, wait_ms, value)
 
     async def leader(self) -> Record | None:
-        """Return the current leader's record, or None if there is no leader. The read is linearizable."""
+        """Return the current leader's record, or None if there is no leader. The read is linearizable.
+
+        The leader may be an etcd client. If the codec cannot decode its value, `value` is a string, bytes if it is not
+        valid UTF-8, or None if it is empty.
+        """
         records = await self._store._list_records(RangeOp(prefix=f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
         return next(iter(sort_lock_queue(self.name, records)), None)

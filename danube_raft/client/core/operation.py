@@ -24,6 +24,7 @@ from danube_raft.client.record import (
     VersionedValue,
     decode_record,
     lease_id,
+    with_waiter_codec,
 )
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
@@ -278,7 +279,10 @@ def lock_list(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo]
 
     def convert(result: LockListResult) -> tuple[list[LockInfo], bool]:
         rows = [as_named_tuple(LockRow, values) for values in result.rows]
-        locks = [LockInfo(row.name, Record.of(row.holder, codec), row.remaining_ms, row.waiter_count) for row in rows]
+        locks = [
+            LockInfo(row.name, with_waiter_codec(Record.of(row.holder, codec)), row.remaining_ms, row.waiter_count)
+            for row in rows
+        ]
         return locks, result.is_complete
 
     return build_request(LockListOp(prefix=prefix), convert)

@@ -1,8 +1,9 @@
 """The Lock service, and the waiter queue that locks and elections share.
 
 Each waiter is a key NAME/LEASE, with the lease ID in hexadecimal, and the oldest key is first in the queue. etcd
-clients use the same layout, so the Lock and Election services interoperate with the Go client's recipes.
-`danube-raft lock` uses different keys: never use the same name with both.
+clients use the same layout, so the Lock and Election services interoperate with the Go client's recipes. Native
+clients are in the same queue, with decimal IDs (`wire/lock_keys.py`). If the key of a lease is already the key of a
+native waiter with another lease, the call fails, because both clients would otherwise hold the lock.
 
 The node finds a waiter's predecessor in an index, and the waiter waits until that key is deleted. A handover therefore
 wakes one waiter, and its cost does not depend on the length of the queue. Only a queue that is too long for the index
@@ -18,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, NamedTuple
 
-from danube_raft.errors import Compacted, RequestTooLarge
+from danube_raft.errors import Compacted, LeaseNotFound, RequestTooLarge
 from danube_raft.grpc.call import Status
-from danube_raft.kv.results import TOO_MANY_LOCK_KEYS
+from danube_raft.kv.results import LOCK_KEY_COLLISION, TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.lease import new_lease
 from danube_raft.node.etcd.queue_scan import WaiterSearch, scan_queue
@@ -30,8 +31,9 @@ from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT, LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.key_operations import DeleteOp, GetOp, PutOp
 from danube_raft.wire.lease_operations import LockWaiterOp
+from danube_raft.wire.lock_keys import is_key_collision
 from danube_raft.wire.records import CREATE_REVISION, EVENT_KIND, EVENT_RECORD, KEY, WireRecord
-from danube_raft.wire.transactions import PutStep, TxnOp, short_condition
+from danube_raft.wire.transactions import PutStep, TxnOp, WireCondition, long_condition, short_condition
 from danube_raft.wire.watch_operations import WatchPollOp
 
 DEFAULT_TTL_MS = 60_000
@@ -75,23 +77,55 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
         lease, _ = yield from new_lease(DEFAULT_TTL_MS)
     key = waiter_key(name, lease)
     put_step = PutStep(key=key, value=value or b"", lease=to_node_lease_id(lease))
+    rejoin_txn = TxnOp(
+        compare=_build_no_collision_conditions(key, put_step.lease),
+        then=(put_step._replace(keep_value=value is None).to_step(PUT_ARGUMENT_COUNT + 1),),
+    )
     enqueue_txn = TxnOp(
         compare=(short_condition(field="create_revision", key=key, expected=0),),
         then=(put_step.to_step(PUT_ARGUMENT_COUNT),),
-        else_=(put_step._replace(keep_value=value is None).to_step(PUT_ARGUMENT_COUNT + 1),),
+        else_=(rejoin_txn.to_step(),),
     )
     result = enqueue_txn.read_result((yield NodeRequest(enqueue_txn))[REPLY_RESULT:])
-    (put_result,) = map(put_step.read_result, result.step_results or ())
+    (step_result,) = result.step_results or ()
+    if not result.succeeded and not rejoin_txn.read_result(step_result).succeeded:
+        raise _key_collision_error()
     try:
         record, reply = yield from _await_queue_head(name, key)
     except EtcdError:
         if result.succeeded:
             same_mod_revision_condition = short_condition(
-                field="mod_revision", key=key, expected=put_result.mod_revision
+                field="mod_revision", key=key, expected=put_step.read_result(step_result).mod_revision
             )
             yield NodeRequest(TxnOp(compare=(same_mod_revision_condition,), then=(DeleteOp(key=key).to_step(0),)))
         raise
     return QueueHead(key, lease, record[CREATE_REVISION], reply)
+
+
+def _build_no_collision_conditions(key: bytes, lease: int) -> tuple[WireCondition, ...]:
+    """Return the conditions that the key does not belong to the native waiter whose decimal lease ID ends the key."""
+    segment = key.rpartition(b"/")[2]
+    if not segment.isdigit() or int(segment) == lease:
+        return ()
+    return (long_condition(field="lease", relation="!=", key=key, end=None, expected=int(segment)),)
+
+
+def check_recipe_key_collision(request: Any, response: Any) -> None:
+    """Raise EtcdError if a Txn of the Go client's recipes found the key of a native waiter instead of its own key.
+
+    The recipes create their key or else read it, and take an existing key for their own. Such a Txn changed nothing.
+    """
+    if response.succeeded or not (request.success and request.failure):
+        return
+    put = request.success[0].request_put
+    if put.lease and all(operation.request_range.key for operation in request.failure):
+        for found in response.responses[0].response_range.kvs[:1]:
+            if found.key == put.key and is_key_collision(put.key, *map(to_node_lease_id, (found.lease, put.lease))):
+                raise _key_collision_error()
+
+
+def _key_collision_error() -> EtcdError:
+    return EtcdError(Status.FAILED_PRECONDITION, error_message(LeaseNotFound.code, LOCK_KEY_COLLISION))
 
 
 def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireReply, tuple[WireRecord, WireReply]]:

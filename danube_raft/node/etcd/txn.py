@@ -18,6 +18,7 @@ from danube_raft.node.etcd.kv import (
     positive_or_none,
     put_step,
 )
+from danube_raft.node.etcd.locks import check_recipe_key_collision
 from danube_raft.node.etcd.records import (
     check_key,
     clamp_to_supported_int_range,
@@ -73,6 +74,7 @@ def txn(request: Any) -> Procedure:
         reply = yield NodeRequest(transaction)
     txn_response = messages.TxnResponse()
     _ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, TxnOp.read_result(reply[REPLY_RESULT:]))
+    check_recipe_key_collision(request, txn_response)
     return with_header(txn_response, reply)
 
 

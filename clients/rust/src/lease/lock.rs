@@ -44,7 +44,7 @@ impl Client {
     /// Returns the record of a lock's current holder, or `None` if the lock is free.
     ///
     /// The record contains the value set with [`LockRequest::value`], which identifies the leader in an election. The
-    /// read is linearizable.
+    /// holder may be an etcd client. The read is linearizable.
     ///
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
@@ -60,14 +60,23 @@ impl Client {
 /// Selects the holder's record from the records under a lock's name.
 pub(crate) fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
     records
-        .filter(|record| {
-            let lease_id = record
-                .key
-                .strip_prefix(name)
-                .and_then(|remainder| remainder.strip_prefix('/'));
-            lease_id.is_some_and(|lease_id| !lease_id.is_empty() && lease_id.bytes().all(|byte| byte.is_ascii_digit()))
-        })
+        .filter(|record| is_waiter(name, &record.key, record.lease))
         .min_by_key(|record| (record.create_revision, &record.key))
+}
+
+/// Returns whether a key, which is attached to `lease`, is a waiter of a native client or an etcd client.
+///
+/// The nodes apply the same rules, which `danube_raft/wire/lock_keys.py` explains.
+fn is_waiter(name: &str, key: &str, lease: u64) -> bool {
+    let Some(segment) = key.strip_prefix(name).and_then(|remainder| remainder.strip_prefix('/')) else {
+        return false;
+    };
+    let is_decimal_id = !segment.is_empty() && segment.bytes().all(|byte| byte.is_ascii_digit());
+    let is_generated_id = segment.len() == 14
+        && segment.starts_with('1')
+        && segment.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    let is_negative_id = lease >= 1 << 63 && segment == format!("-{:x}", lease.wrapping_neg());
+    is_decimal_id || is_generated_id || is_negative_id || segment == format!("{lease:x}")
 }
 
 /// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
@@ -293,5 +302,21 @@ impl Lock {
     /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
     pub async fn release(self) -> Result<()> {
         self.lease.release().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_waiter;
+
+    #[test]
+    fn waiters_are_the_same_keys_as_on_the_nodes() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/wire/lock_keys.txt");
+        let table = std::fs::read_to_string(path).unwrap();
+        for row in table.lines().filter(|row| !row.starts_with('#')) {
+            let fields: Vec<&str> = row.split(' ').collect();
+            let lease = fields[2].parse().unwrap();
+            assert_eq!(is_waiter("/a", fields[1], lease), fields[0] == "waiter", "{row}");
+        }
     }
 }
