@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from ..confirmation import YesOption, confirm_changes
 from ..exit_codes import NOT_FOUND
 from ..options import Settings, command_group, parse_text_argument, with_settings
 from ..output import Format, escape_controls, fail, print_line, show, show_fields, warn
@@ -353,15 +354,53 @@ def set_permissions(
     write: WriteOption = None,
     admin: AdminOption = False,
     snapshot: SnapshotOption = False,
+    yes: YesOption = False,
 ) -> None:
     """Replace the path permissions of a user.
 
     --admin and --snapshot are revoked unless you pass them. The user's access keys, password and roles are not changed.
+    Prints the permissions that it removes, and asks for confirmation first if standard input is a terminal.
     """
     with settings.store() as store:
-        if name not in _list_users_as_admin(store):
-            fail(f"user {name} does not exist", NOT_FOUND)
+
+        def find_removals() -> list[str]:
+            if (user := _list_users_as_admin(store).get(name)) is None:
+                fail(f"user {name} does not exist", NOT_FOUND)
+            return _list_removed_permissions(user, read or [], write or [], admin, snapshot)
+
+        removals, confirmed_removals = find_removals(), set[str]()
+        is_interactive = not yes and sys.stdin is not None and sys.stdin.isatty()
+        # Another admin may grant a permission while the prompt waits.
+        while is_interactive and not confirmed_removals.issuperset(removals):
+            _print_removals("will remove", name, removals)
+            confirm_changes("nothing was changed")
+            removals, confirmed_removals = find_removals(), set(removals)
         _set_user(store, name, read or [], write or [], admin, snapshot)
+    _print_removals("removed", name, removals)
+
+
+def _list_removed_permissions(
+    user: dict[str, Any], read_paths: list[str], write_paths: list[str], admin: bool, snapshot: bool
+) -> list[str]:
+    """Describe the flags that the user loses, and the paths that the new paths do not cover. Roles are not counted."""
+    from danube_raft.kv.permissions import PathSet
+
+    readable, writable = PathSet(read_paths + write_paths), PathSet(write_paths)
+    flags = {"admin": admin, "snapshot": snapshot}
+    removals = [f"the {flag} permission" for flag, is_kept in flags.items() if user.get(flag) and not is_kept]
+    for path in dict.fromkeys((*user["write"], *user["read"])):
+        lost_access = [] if readable.covers_path(path) else ["read"]
+        if path in user["write"] and not writable.covers_path(path):
+            lost_access.append("write")
+        if lost_access:
+            removals.append(f"{' and '.join(lost_access)} access to {path}")
+    return removals
+
+
+def _print_removals(verb: str, name: str, removals: list[str]) -> None:
+    """Print to standard error, because `user set` has no result that a script could read."""
+    for removal in removals:
+        print(escape_controls(f"{verb} from user {name}: {removal}"), file=sys.stderr)
 
 
 @app.command()

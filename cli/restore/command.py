@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from ..commands.snapshot_source import IdentityOption
+from ..confirmation import YesOption
 from ..options import Settings, option_without_env, parse_key_argument, with_settings
 from .past_state import BackupOption, RevisionOption
 
@@ -34,7 +35,7 @@ def restore(
         ),
     ] = False,
     dry_run: Annotated[bool, option_without_env(None, "List every change and write nothing.", "--dry-run")] = False,
-    yes: Annotated[bool, option_without_env(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Restore keys from an earlier revision or a backup.
 

@@ -7,12 +7,11 @@ from collections.abc import Container, Iterable, Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
-import typer
-
 from danube_raft.errors import Compacted, DanubeRaftError
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.byte_key import key_bytes
 
+from ..confirmation import confirm_changes
 from ..exit_codes import FAILED
 from ..migrate import counters
 from ..options import Settings
@@ -71,7 +70,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
         tally = RestoreTally()
         if plan.changes or plan.counters:
             if not options.yes:
-                _confirm()
+                confirm_changes("nothing was restored")
             _apply_plan(settings, scope, source, plan, tally)
     if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
@@ -144,17 +143,6 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
 def _with_progress(versions: Iterable[KeyVersion], progress: ProgressBar) -> Iterator[KeyVersion]:
     for progress.done, version in enumerate(versions, 1):
         yield version
-
-
-def _confirm() -> None:
-    print("Apply these changes? [y/N] ", end="", file=sys.stderr, flush=True)
-    response = b"" if sys.stdin is None or sys.stdin.closed else sys.stdin.buffer.readline()
-    if not response:
-        print(file=sys.stderr)
-        fail("nothing was restored: stdin has no confirmation. Pass --yes to skip the prompt", FAILED)
-    if response.strip().lower() not in (b"y", b"yes"):
-        print("nothing was restored", file=sys.stderr)
-        raise typer.Exit(FAILED)
 
 
 def _apply_plan(

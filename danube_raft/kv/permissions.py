@@ -53,6 +53,13 @@ class PathSet:
         is_under_prefix = key.startswith(self._prefixes) if isinstance(key, str) else has_prefix(key, self._prefixes)
         return is_under_prefix or (not requirement.is_prefix and key in self._exact_keys)
 
+    def covers_path(self, path: str) -> bool:
+        """Whether these paths cover every key that `path` covers."""
+        other = PathSet([path])
+        return all(prefix.startswith(self._prefixes) for prefix in other._prefixes) and all(
+            key.startswith(self._prefixes) or key in self._exact_keys for key in other._exact_keys
+        )
+
     def spans(self) -> Iterator[Span]:
         """Yield the covered keys as spans."""
         yield from map(prefix_range, self._prefixes)

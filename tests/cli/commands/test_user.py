@@ -1,4 +1,4 @@
-"""A failed `user add` leaves no incomplete user, or names the command that completes the user."""
+"""A failed `user add` leaves no incomplete user or names the remedy, and `user set` removes nothing silently."""
 
 import re
 import shlex
@@ -102,3 +102,55 @@ def test_user_add_writes_nothing_without_a_current_user_list(run, admin, monkeyp
     assert run(*ADD_USER).code == 4
     revision.assert_called_once_with(consistency="linearizable")
     assert admin.users() == {}
+
+
+def test_user_set_in_script_prints_each_removal_to_stderr(run, admin):
+    everything = {"read": ["/r", "/keep/a"], "write": ["/w", "/p*"], "admin": True, "snapshot": True}
+    for options, removals in {
+        "": [
+            "the admin permission",
+            "the snapshot permission",
+            "read and write access to /w",
+            "read and write access to /p*",
+            "read access to /r",
+            "read access to /keep/a",
+        ],
+        "--admin --snapshot --write=*": [],
+        "--admin --snapshot --read=/w --read=/keep --write=/r/ --write=/p": [
+            "write access to /w",
+            "read and write access to /p*",
+            "read access to /r",
+        ],
+    }.items():
+        admin.set_user("app", **everything)
+        result = run("user", "set", "app", "-o", "json", *options.split())
+        assert (result.code, result.out) == (0, "")
+        assert result.err.splitlines() == [f"removed from user app: {removal}" for removal in removals]
+
+
+def test_user_set_on_terminal_removes_only_what_is_confirmed(run, admin, monkeypatch):
+    terminal = Mock(closed=False)
+    monkeypatch.setattr("sys.stdin", terminal)
+
+    def set_user(*responses, options=()):
+        admin.set_user("app", write="/a")
+        pending = iter(responses)
+        terminal.buffer.readline = lambda: response() if callable(response := next(pending)) else response
+        result = run("user", "set", "app", *options)
+        assert result.err.count("[y/N]") == len(responses)
+        return result.code, list(admin.users()["app"]["write"])
+
+    def grant_more_and_confirm():
+        admin.set_user("app", write=["/a", "/b"])
+        return b"y\n"
+
+    assert set_user(b"\n") == set_user(b"") == (1, ["/a"])
+    assert set_user(b"y\n") == set_user(options=["--yes"]) == (0, [])
+    assert set_user(options=["--write", "/a*"]) == (0, ["/a*"])
+    assert set_user(grant_more_and_confirm, b"n\n") == (1, ["/a", "/b"])
+
+
+def test_user_set_does_not_report_the_admin_role_as_removed(run, admin):
+    admin.set_user("app")
+    admin.grant_role("app", "root")
+    assert run("user", "set", "app").err == ""

@@ -133,7 +133,7 @@ def test_only_missing_and_exact_options_narrow_the_restore(run_live, store, pref
 def test_restore_does_not_overwrite_key_changed_after_preview(run_live, store, prefix, monkeypatch):
     revision, original_state = modify_keys(store, prefix)
     newer_keys = [prefix + name for name in ("changed", "gone", "new")]
-    monkeypatch.setattr(procedure, "_confirm", lambda: [store.put(key, b"newer") for key in newer_keys])
+    monkeypatch.setattr(procedure, "confirm_changes", lambda _: [store.put(key, b"newer") for key in newer_keys])
     result = run_live("restore", prefix, "--revision", revision, "-o", "json")
     assert (result.code, result.json["conflicts"], result.json["created"]) == (1, newer_keys, 1)
     assert f"the revision before this run is {result.json['start_revision']}\n" in result.err
@@ -156,7 +156,7 @@ def test_restore_skips_expired_leases_and_locks(run_live, store, prefix, monkeyp
     store.put(prefix + "taken", b"new")
     store.try_lock(prefix + "held", live_lease, value=b"")
     store.put(f"{prefix}etcd-lock/{live_lease:x}", b"", lease=live_lease)
-    monkeypatch.setattr(procedure, "_confirm", lambda: store.lease_revoke(expiring_lease))
+    monkeypatch.setattr(procedure, "confirm_changes", lambda _: store.lease_revoke(expiring_lease))
     result = run_live("restore", prefix, "--revision", revision, "-o", "json")
     assert result.json["skipped"] == {
         "expired_lease": [prefix + "expired", prefix + "taken", prefix + "expiring"],
@@ -193,7 +193,7 @@ def test_restore_names_key_whose_write_fails_and_restores_the_others(run_live, s
     store.put(prefix + "a", b"1", lease=lease)
     revision = str(store.put(prefix + "b", b"1").revision)
     store.delete_prefix(prefix)
-    monkeypatch.setattr(procedure, "_confirm", lambda: store.lease_revoke(lease))
+    monkeypatch.setattr(procedure, "confirm_changes", lambda _: store.lease_revoke(lease))
     result = run_live("restore", prefix, "--revision", revision)
     assert (result.code, list(read_state(store, prefix))) == (1, [prefix + "b"])
     assert f"  {prefix}a: lease {lease} has expired" in result.out

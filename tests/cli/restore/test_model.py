@@ -260,7 +260,7 @@ class Scenario:
     def _apply(self, command, changes, interference):
         """Run a restore, with another client's write after the preview. Returns whether there was no such write."""
         model, previewed_state = self.model, self.model.state
-        self._monkeypatch.setattr(procedure, "_confirm", interference or (lambda: None))
+        self._monkeypatch.setattr(procedure, "confirm_changes", lambda _: interference and interference())
         result = self._run_command(*command)
         is_undisturbed, failed_keys = model.state is previewed_state, set()
         for key, new in changes.items():
