@@ -8,7 +8,7 @@ from pathlib import Path
 from danube_raft.config.settings import Config
 from danube_raft.config.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
-from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL
+from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL
 from danube_raft.wire.x509 import parse_revoked_serials
 
 _ANONYMOUS_CIPHERS = "AECDH-AES256-SHA:@SECLEVEL=0"
@@ -19,7 +19,8 @@ def build_peer_context(config: Config, *, is_listener: bool) -> ssl.SSLContext:
     """Load the files into a context that requires a certificate of the other end. Raises ConfigInvalid."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_listener else ssl.PROTOCOL_TLS_CLIENT)
     restrict_context(context, config)
-    context.set_alpn_protocols([ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL] if is_listener else [ALPN_PROTOCOL])
+    protocols = [ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL]
+    context.set_alpn_protocols([*protocols, PROBE_ALPN_PROTOCOL] if is_listener else protocols)
     if not config.raft_cert_file:
         _allow_only_anonymous_ciphers(context, config)
         return context

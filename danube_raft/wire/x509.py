@@ -15,6 +15,9 @@ _PEM_CERTIFICATE_PATTERN = re.compile(
     rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
 )
 _DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
+_EXTENSIONS_TAG = 0xA3
+_EXTENDED_KEY_USAGE_OID = bytes.fromhex("551d25")
+_CLIENT_AUTHENTICATION_OID = bytes.fromhex("2b06010505070302")
 
 
 class DerElement(NamedTuple):
@@ -60,6 +63,18 @@ def _parse_certificate_expiry(certificate: bytes) -> int:
     if tag == _UTC_TIME_TAG:
         time = (b"19" if time >= b"50" else b"20") + time
     return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
+
+
+def allows_client_authentication(certificate: bytes) -> bool:
+    """Whether a DER certificate lists that purpose, or none (RFC 5280, section 4.2.1.12). Raises ValueError."""
+    tbs_certificate, *_ = split_der(split_der(certificate)[0].content)
+    for tag, content in split_der(tbs_certificate.content):
+        for extension in split_der(split_der(content)[0].content) if tag == _EXTENSIONS_TAG else ():
+            oid, *_, value = split_der(extension.content)
+            if oid.content == _EXTENDED_KEY_USAGE_OID:
+                purposes = split_der(split_der(value.content)[0].content)
+                return any(purpose.content == _CLIENT_AUTHENTICATION_OID for purpose in purposes)
+    return True
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:

@@ -33,7 +33,7 @@ class PeerCa:
     A self-signed CA has the same serial number as the first certificate that it issues.
     """
 
-    def __init__(self, directory, parent=None):
+    def __init__(self, directory, parent=None, *extensions):
         directory.mkdir(parents=True)
         self.directory = directory
         self.root_file = parent.root_file if parent else directory / "ca.pem"
@@ -44,14 +44,15 @@ class PeerCa:
             subject = ("-subj", f"/CN={directory.name}", "-days", "30", "-set_serial", "0x80")
             self._openssl("req", "-x509", *_NEW_KEY, *subject, "-keyout", "ca-key.pem", "-out", "ca.pem")
             return
-        parent.issue(directory.name, "", extension="basicConstraints=critical,CA:TRUE")
+        parent.issue(directory.name, "", extension="\n".join(("basicConstraints=critical,CA:TRUE", *extensions)))
         for suffix in (".pem", "-key.pem"):
             (directory / f"ca{suffix}").write_text((parent.directory / f"{directory.name}{suffix}").read_text())
         self._chain = (directory / "ca.pem").read_text()
 
     def issue(self, name, hosts="IP:127.0.0.1", validity=CURRENT, extension="extendedKeyUsage=serverAuth,clientAuth"):
         """Issue a certificate with the common name `name`, and return the settings of a node that uses it."""
-        extensions = ("-addext", extension, *(("-addext", f"subjectAltName={hosts}") if hosts else ()))
+        lines = (*extension.splitlines(), *((f"subjectAltName={hosts}",) if hosts else ()))
+        extensions = [argument for line in lines for argument in ("-addext", line)]
         self._openssl(
             "req", *_NEW_KEY, "-subj", f"/CN={name}", *extensions, "-keyout", f"{name}-key.pem", "-out", "csr"
         )

@@ -14,8 +14,8 @@ and no proxy on the write path. This package runs in the supervisor's process.
 
 Invariants:
 
-1. A key is sent and accepted only over a `PeerChannel`, which exists only once the other end's certificate has passed
-   all checks: CA, validity period, names and revocation. `raft_auto_tls` explicitly waives this.
+1. A key is sent and accepted only over a `PeerChannel`, which exists only once the other end has passed all checks,
+   as a server and as a client: CA, purpose, validity period, names and revocation. `raft_auto_tls` waives this.
 2. The nodes of one address list never hold two different keys (`agreement.py`).
 3. A key is fsynced, with mode 600, before the node uses it or passes it on.
 """

@@ -1,8 +1,16 @@
 """A TLS connection between two nodes, whose other end has passed every check of its certificate.
 
-The checks are etcd's. Both ends verify the CA, the validity period, the revocation list and the allowed names. The
-dialer also verifies that the certificate is valid for the host that it dialed, and the listener that it is valid for
-the connection's source address. The files are read for every connection, so that renewed files apply immediately.
+The checks are etcd's. Both ends verify the CA, the purpose, the validity period, the revocation list and the allowed
+names. A server's certificate must also be valid for the host that was dialed, and a client's for its source address.
+The files are read for every connection, so that renewed files apply immediately.
+
+A member of etcd joins by dialing the others, so they verify it as a client. Here the node without a key is the one that
+listens. The two ends therefore make a second handshake inside the first, with the roles exchanged:
+
+    outer session    dialer: client certificate    listener: server certificate
+    inner session    dialer: server certificate    listener: client certificate
+
+A listener of release 0.4.0 makes no second handshake, so its one certificate must allow both purposes.
 
 All calls block, with a timeout. They run in threads that do nothing else.
 """
@@ -22,8 +30,14 @@ from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
-from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, CertificateRejected, DeliveryMessage
-from danube_raft.wire.x509 import is_valid_for_host, parse_ip
+from danube_raft.wire.key_delivery import (
+    ALPN_PROTOCOL,
+    PROBE_ALPN_PROTOCOL,
+    SINGLE_SESSION_ALPN_PROTOCOL,
+    CertificateRejected,
+    DeliveryMessage,
+)
+from danube_raft.wire.x509 import allows_client_authentication, is_valid_for_host, parse_ip
 
 CONNECT_TIMEOUT_S = 3.0
 IO_TIMEOUT_S = 10.0
@@ -88,9 +102,19 @@ def connect(address: str) -> socket.socket:
 def dial(config: Config, address: str) -> Iterator[PeerChannel]:
     """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors(), connect(address) as tcp_connection:
-        context = build_peer_context(config, is_listener=False)
-        connection = TlsStream(tcp_connection, context, parse_host(address), IO_TIMEOUT_S)
-        _verify_other_end(config, connection, "")
+        host, listener_ip = parse_host(address), tcp_connection.getpeername()[0]
+        connection = outer = TlsStream(
+            tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S
+        )
+        has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
+        if config.raft_cert_file:
+            if has_inner_session:
+                connection = TlsStream(outer, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+                # The listener has no source address, but could connect from the address at which it responds.
+                client_rejection = _describe_rejection(config, connection, listener_ip, host)
+            else:
+                client_rejection = _describe_missing_client_purpose(outer)
+            _reject_if_any(connection, _describe_rejection(config, outer) or client_rejection)
         yield PeerChannel(connection)
 
 
@@ -98,8 +122,16 @@ def dial(config: Config, address: str) -> Iterator[PeerChannel]:
 def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Iterator[PeerChannel]:
     """Serve TLS on an accepted connection. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors():
-        connection = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
-        _verify_other_end(config, connection, "" if config.raft_skip_client_san else source_ip)
+        connection = outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+        has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
+        if config.raft_cert_file:
+            if has_inner_session:
+                context = build_peer_context(config, is_listener=False)
+                # This end has dialed no host. The dialer's address is checked against its client certificate.
+                context.check_hostname = False
+                connection = TlsStream(outer, context, source_ip, IO_TIMEOUT_S)
+            rejection = _describe_rejection(config, outer, source_ip) or _describe_rejection(config, connection)
+            _reject_if_any(connection, rejection)
         yield PeerChannel(connection)
 
 
@@ -131,26 +163,39 @@ def _convert_tls_error(error: ssl.SSLError) -> ChannelFailed:
     return OtherProtocol(f"the TLS handshake failed: {reason}")
 
 
-def _verify_other_end(config: Config, connection: TlsStream, source_ip: str) -> None:
-    """Apply the checks that OpenSSL's handshake does not. An empty `source_ip` is not checked."""
+def _negotiated_protocol(connection: TlsStream) -> str:
+    """Return the version of key delivery. Raises OtherProtocol."""
     protocol = connection.session.selected_alpn_protocol()
     if protocol == PROBE_ALPN_PROTOCOL:
         raise ProbeReceived("it uses HTTP")
-    if protocol != ALPN_PROTOCOL:
+    if protocol is None or protocol not in (ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL):
         raise OtherProtocol("it uses TLS but is not a danube-raft node; it may be a member of etcd")
-    if not config.raft_cert_file:
-        return
-    certificate: Any = connection.session.getpeercert()
-    assert certificate, "the handshake requires a verified certificate"
-    if reason := _describe_rejection(config, certificate, _chain_serials(connection.session), source_ip):
+    return protocol
+
+
+def _reject_if_any(connection: TlsStream, reason: str) -> None:
+    """Unless `reason` is empty, send it to the other end and raise ChannelFailed."""
+    if reason:
         with suppress(OSError):
             connection.sendall(key_delivery.pack(CertificateRejected(reason)))
         raise ChannelFailed(f"this node rejects its certificate, {reason}")
 
 
-def _describe_rejection(config: Config, certificate: dict[str, Any], chain_serials: set[int], source_ip: str) -> str:
-    """Return a relative clause about a certificate that must be rejected; empty if it is acceptable."""
-    if revoked_serials := chain_serials & read_revoked_serials(config):
+def _describe_missing_client_purpose(connection: TlsStream) -> str:
+    chain = (ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in _verified_chain(connection))
+    if all(map(allows_client_authentication, chain)):
+        return ""
+    return "which does not allow client authentication. To use a separate client certificate, upgrade that node"
+
+
+def _describe_rejection(config: Config, connection: TlsStream, source_ip: str = "", dialed_host: str = "") -> str:
+    """Apply the checks that OpenSSL's handshake does not. An empty `source_ip` is not checked.
+
+    Returns a relative clause about a certificate that must be rejected; empty if it is acceptable.
+    """
+    certificate: Any = connection.session.getpeercert()
+    assert certificate, "the handshake requires a verified certificate"
+    if revoked_serials := _chain_serials(connection) & read_revoked_serials(config):
         return f"which is revoked in raft_crl_file (serial number {min(revoked_serials):X})"
     # Go, and therefore etcd, uses the last common name.
     *_, common_name = "", *(value for rdn in certificate["subject"] for name, value in rdn if name == "commonName")
@@ -163,18 +208,25 @@ def _describe_rejection(config: Config, certificate: dict[str, Any], chain_seria
         is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
     ):
         return f"which is valid for {valid_hosts}, but for none of raft_allowed_hostnames"
+    if config.raft_skip_client_san or (dialed_host and is_valid_for_host(names, ips, dialed_host)):
+        return ""
     if source_ip and (names or ips) and not _is_valid_for_source(names, ips, source_ip):
         return f"which is valid for {valid_hosts}, but not for the source address {source_ip}"
     return ""
 
 
-def _chain_serials(session: Any) -> set[int]:
+def _verified_chain(connection: TlsStream) -> Any:
+    # The public method exists only since Python 3.13, and returns undecoded certificates.
+    session: Any = connection.session
+    return session._sslobj.get_verified_chain()  # noqa: SLF001
+
+
+def _chain_serials(connection: TlsStream) -> set[int]:
     """Return the serial numbers of the verified chain, so that revoking an intermediate CA takes effect.
 
     The root is exempt, because it may have the same serial number as a certificate that it has issued and revoked.
     """
-    # The public method exists only since Python 3.13, and returns undecoded certificates.
-    leaf, *issuers = (certificate.get_info() for certificate in session._sslobj.get_verified_chain())  # noqa: SLF001
+    leaf, *issuers = (certificate.get_info() for certificate in _verified_chain(connection))
     intermediates = (issuer for issuer in issuers if issuer["subject"] != issuer["issuer"])
     return {int(certificate["serialNumber"], 16) for certificate in (leaf, *intermediates)}
 

@@ -1,4 +1,4 @@
-"""TLS over a blocking socket, with one deadline for the whole conversation.
+"""TLS over a blocking socket or inside another TLS session, with one deadline for the whole conversation.
 
 `SSLSocket` is not used, because it takes over the socket, which another thread must be able to shut down. Some
 supported Python releases also skip its handshake, or leak it, if the connection was reset first (CVE-2023-40217).
@@ -21,7 +21,9 @@ Result = TypeVar("Result")
 class TlsStream:
     """A connection whose handshake is complete. Without `host`, this end is the server. Every call raises OSError."""
 
-    def __init__(self, connection: socket.socket, context: ssl.SSLContext, host: str | None, timeout_s: float) -> None:
+    def __init__(
+        self, connection: socket.socket | TlsStream, context: ssl.SSLContext, host: str | None, timeout_s: float
+    ) -> None:
         self._connection = connection
         self._deadline = time.monotonic() + timeout_s
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -46,10 +48,12 @@ class TlsStream:
             finally:
                 # After a failure, this sends the alert. After a failed send, the other end's alert may be readable.
                 with suppress(ConnectionError):
-                    self._connection.sendall(self._outgoing.read())
+                    if self._outgoing.pending:
+                        self._connection.sendall(self._outgoing.read())
             if (remaining_s := self._deadline - time.monotonic()) <= 0:
                 raise TimeoutError
-            self._connection.settimeout(remaining_s)
+            if not isinstance(self._connection, TlsStream):
+                self._connection.settimeout(remaining_s)
             if not (data := self._connection.recv(RECEIVE_BYTES)):
                 raise ConnectionAbortedError
             self._incoming.write(data)

@@ -39,6 +39,11 @@ def certificates(tmp_path_factory):
     good, client = ca.issue("good"), ca.issue("client", extension="extendedKeyUsage=clientAuth")
     server = ca.issue("server", extension="extendedKeyUsage=serverAuth")
     wrong_host = ca.issue("wrong-host", "IP:127.0.0.99")
+
+    def with_client(settings):
+        return server | {f"raft_client_{name}_file": settings[f"raft_{name}_file"] for name in ("cert", "key")}
+
+    server_ca = PeerCa(directory / "server-ca", ca, "extendedKeyUsage=serverAuth")
     return {
         "good": good,
         "other CA": other_ca.issue("stranger") | {"raft_ca_file": good["raft_ca_file"]},
@@ -52,10 +57,17 @@ def certificates(tmp_path_factory):
         "revoked": ca.issue("revoked"),
         "revoked CA": revoked_ca.issue("leaf"),
         "server only": server,
-        "separate client": server
-        | {"raft_client_cert_file": client["raft_cert_file"], "raft_client_key_file": client["raft_key_file"]},
+        "client only": client,
+        "server-only CA": server_ca.issue("leaf"),
+        "no purposes": ca.issue("unrestricted", extension="basicConstraints=CA:FALSE"),
+        "separate client": with_client(client),
+        "expired client": with_client(ca.issue("expired-client", validity=EXPIRED)),
+        "revoked client": with_client(ca.issue("revoked-client")),
+        "foreign client": with_client(other_ca.issue("foreign-client")),
+        "client of other host": with_client(wrong_host),
+        "checks server CN": good | {"raft_allowed_cns": "good, server"},
         "auto": {"raft_auto_tls": True},
-        "checks CRL": good | {"raft_crl_file": ca.revoke("revoked", "revoked-ca")},
+        "checks CRL": good | {"raft_crl_file": ca.revoke("revoked", "revoked-ca", "revoked-client")},
         "checks CN": good | {"raft_allowed_cns": "x, good"},
         "checks hostname": good | {"raft_allowed_hostnames": "A.peers.test"},
         "checks deep hostname": good | {"raft_allowed_hostnames": "a.b.peers.test"},
@@ -109,6 +121,8 @@ def logged(caplog, prefix):
         ("good", "good"),
         ("intermediate", "intermediate"),
         ("separate client", "separate client"),
+        ("no purposes", "no purposes"),
+        ("skips SAN", "client of other host"),
         ("no host", "good"),
         ("localhost", "good"),
         ("wrong host", "skips SAN"),
@@ -139,6 +153,14 @@ def test_revoked_serial_number_of_the_root_rejects_no_other_node(tmp_path):
 
 
 REJECTIONS = [
+    ("server only", "good", "certificate purpose"),
+    ("client only", "good", "certificate purpose"),
+    ("server-only CA", "good", "certificate purpose"),
+    ("expired client", "good", "certificate has expired"),
+    ("revoked client", "checks CRL", "is revoked"),
+    ("foreign client", "good", "unable to get local issuer"),
+    ("client of other host", "good", "not for the source address 127.0.0.1"),
+    ("separate client", "checks server CN", "'client' is not in raft_allowed_cns"),
     ("other CA", "good", "unable to get local issuer"),
     ("good", "system CAs", "its certificate is invalid"),
     ("expired", "good", "certificate has expired"),
@@ -156,7 +178,6 @@ REJECTIONS = [
     ("rejected_role", "rejected_name", "verifier_name", "cause"),
     [
         *((role, *rejection) for role in ("sender", "receiver") for rejection in REJECTIONS),
-        ("sender", "server only", "good", "certificate purpose"),
         ("receiver", "no host", "good", "mismatch"),
         ("receiver", "wrong host", "skips SAN", "mismatch"),
     ],
@@ -190,6 +211,36 @@ def test_incompatible_tls_settings_exchange_no_key(tmp_path, certificates, sende
     ):
         until(lambda: "handshake failed" in key_sender.describe_failures(), "the failure")
     assert keys.result() == ()
+
+
+@pytest.mark.parametrize(
+    ("old_role", "receiver_name", "is_admitted"),
+    [
+        ("sender", "good", True),
+        ("receiver", "intermediate", True),
+        ("receiver", "no purposes", True),
+        ("receiver", "server only", False),
+        ("receiver", "server-only CA", False),
+    ],
+)
+def test_single_session_protocol_needs_both_purposes(
+    tmp_path, certificates, monkeypatch, old_role, receiver_name, is_admitted
+):
+    build_context = channel.build_peer_context
+
+    def build_old_context(config, *, is_listener):
+        context = build_context(config, is_listener=is_listener)
+        if is_listener == (old_role == "receiver"):
+            context.set_alpn_protocols(["danube-raft-key/1"])
+        return context
+
+    monkeypatch.setattr(channel, "build_peer_context", build_old_context)
+    with (
+        waiting_node(tmp_path, certificates[receiver_name]) as (address, keys),
+        sending_node(certificates["good"], address) as key_sender,
+    ):
+        until(lambda: keys.done() or "client authentication" in key_sender.describe_failures(), "the outcome")
+    assert keys.result() == (KEYS if is_admitted else ())
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -345,7 +396,7 @@ def test_revocation_list_is_read_completely_or_rejected(certificates, tmp_path):
     path = Path(certificates["checks CRL"]["raft_crl_file"])
     der, pem = path.read_bytes(), path.with_suffix(".pem").read_bytes()
     serials = parse_revoked_serials(der)
-    assert len(serials) == 2
+    assert len(serials) == 3
     assert parse_revoked_serials(b"\xef\xbb\xbf# peers\r\n" + pem.replace(b"\n", b" \r\n")) == serials
     assert parse_revoked_serials(Path(PeerCa(tmp_path / "ca").revoke()).read_bytes()) == frozenset()
     certificate = ssl.PEM_cert_to_DER_cert(Path(certificates["good"]["raft_cert_file"]).read_text())
@@ -354,7 +405,7 @@ def test_revocation_list_is_read_completely_or_rejected(certificates, tmp_path):
             parse_revoked_serials(invalid_data)
     for data in mutations(der, 1):
         with suppress(ValueError):
-            assert len(parse_revoked_serials(data)) <= 2, data
+            assert len(parse_revoked_serials(data)) <= 3, data
 
 
 @pytest.mark.parametrize(
