@@ -14,6 +14,7 @@ The other modules inspect the data directory of a stopped member, and never writ
     membership, raft_snapshot              the members, from the last Raft snapshot and the entries after it
     member_dir                             the report on one directory
     completeness                           which member's database holds every acknowledged write
+    hashes, comparison                     whether the members' databases have the same content
 
 The layout is the same from etcd 3.4 to 3.7.
 """

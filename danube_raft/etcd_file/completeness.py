@@ -34,6 +34,7 @@ from collections.abc import Iterable, Sequence
 from itertools import permutations
 from typing import Final, NamedTuple
 
+from danube_raft.etcd_file.comparison import describe_repair
 from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 
@@ -118,11 +119,28 @@ def _find_mismatch(reports: Sequence[MemberDirReport]) -> str:
         if other.member_id in one.removed_ids:
             return f"member {other.label} was removed from the etcd cluster. Stop its node, and start only the others"
         if _has_diverged(one, other):
-            return (
+            return _describe_diverged_minority(reports) or (
                 f"members {one.label} and {other.label} have different data for the same log, as after restores of "
                 f"different snapshots. Choose the correct data, and {_RESTORE_REMEDY}"
             )
     return ""
+
+
+def _describe_diverged_minority(reports: Sequence[MemberDirReport]) -> str:
+    """Name the members that contradict a majority, with the remedy; empty if no majority agrees."""
+    minority = [
+        one
+        for one in reports
+        if 2 * sum(_has_diverged(one, other) or _has_diverged(other, one) for other in reports) > len(reports)
+    ]
+    # After restores of different snapshots, the majority may be the members with the wrong snapshot.
+    if not 0 < 2 * len(minority) < len(reports) or any(report.initial_data_sha256 for report in reports):
+        return ""
+    causes = [
+        f"the database of member {report.label} is corrupt: it has different data for the same log than the majority"
+        for report in minority
+    ]
+    return f"{'; '.join(causes)}. {describe_repair(minority, reports)}"
 
 
 def _has_diverged(one: MemberDirReport, other: MemberDirReport) -> bool:

@@ -91,6 +91,13 @@ class MemberDirReport(NamedTuple):
     """The file in `snap/` that the report describes, and that must be converted."""
     is_log_behind_database: bool = False
     """Whether the database has applied entries that the WAL lacks. The WAL may then have lost its end."""
+    compaction_revision: int = -1
+    """The last compaction, whether finished or only scheduled. Release 0.4.0 does not report it."""
+
+    @property
+    def is_comparable(self) -> bool:
+        """Whether the member's node runs a release that hashes its database."""
+        return self.compaction_revision >= 0
 
     @property
     def label(self) -> str:
@@ -256,6 +263,7 @@ def _inspect_from_snapshot(
         is_index_lazy=not database.has_term,
         database_name=database.path.name,
         is_log_behind_database=log.last_index < database.consistent_index,
+        compaction_revision=database.compaction_revision,
     )
 
 

@@ -4,6 +4,7 @@
 """
 
 import itertools
+import math
 import os
 import signal
 import threading
@@ -17,7 +18,9 @@ from real_node import START_S, until
 
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_reader import BoltReader
+from danube_raft.etcd_file.comparison import compare_databases, list_ranges_to_hash
 from danube_raft.etcd_file.completeness import decide_completeness
+from danube_raft.etcd_file.hashes import hash_database
 from danube_raft.etcd_file.member_dir import inspect_member_dir
 from danube_raft.etcd_file.reader import read_meta_integer
 
@@ -99,10 +102,20 @@ class Workload:
         ]
 
 
+def assert_databases_agree(reports, decision):
+    hashes = {}
+    for member_dir, report in reports.items():
+        with (member_dir / "snap" / report.database_name).open("rb") as file:
+            hashes[report] = hash_database(BoltReader(file.fileno()), list_ranges_to_hash(report, reports.values()))
+    complete_indexes = (report.applied_index for report in hashes if report.member_id in decision.complete_ids)
+    assert compare_databases(hashes, min(complete_indexes, default=math.inf)) == ""
+
+
 def decide(hosts):
     """The decision, and the paths of the complete databases."""
     reports = {host.data_dir / "member": inspect_member_dir(host.data_dir / "member") for host in hosts}
     decision = decide_completeness(reports.values())
+    assert_databases_agree(reports, decision)
     return decision, [
         member_dir / "snap" / report.database_name
         for member_dir, report in reports.items()

@@ -12,7 +12,8 @@ from dataclasses import replace
 from bootstrap_world import STARTUP_MS, BootstrapWorld, CrashError, Host
 
 from danube_raft.config import Config
-from danube_raft.errors import OutOfMemory
+from danube_raft.errors import Corrupt, OutOfMemory
+from danube_raft.etcd_file.hashes import DatabaseHashes
 from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 from danube_raft.node.boot import Identity, reply_to_prepare_init
@@ -25,6 +26,26 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
 
 ETCD_CLUSTER_ID, ETCD_TERM = 99, 2
+
+
+class ModelHasher:
+    """Finishes after a random time. The hash of every range is the host's `content`."""
+
+    def __init__(self, host, revision_ranges):
+        self.packed_hashes, self.error = b"", None
+        self._host, self._ranges = host, revision_ranges
+        self._done_at = host.world.now + host.world.random.randrange(200)
+
+    def poll(self):
+        if self._host.world.now < self._done_at:
+            return
+        if self._host.content is None:
+            self.error = Corrupt("a page is unreadable")
+        else:
+            self.packed_hashes = DatabaseHashes(dict.fromkeys(self._ranges, self._host.content), *[b""] * 4).pack()
+
+    def close(self):
+        pass
 
 
 class ModelConverter:
@@ -61,6 +82,8 @@ class ConversionHost(Host):
         self.should_crash_at = lambda _change: False
         self.false_reservations = []
         self.etcd_database = b""
+        self.content = b"intact"
+        """Stands for the keys in the database; None if they cannot be read."""
         (path / "member").mkdir(parents=True)
 
     @property
@@ -137,6 +160,7 @@ class ConversionHost(Host):
             self.config,
             self.data_dir,
             Offer(self.read_report().pack(), 1, 1 << 40, 1 << 40, True),
+            lambda revision_ranges: ModelHasher(self, revision_ranges),
             lambda task: ModelConverter(self, task),
             lambda _database_bytes: None,
             world.random.randrange,
@@ -232,6 +256,7 @@ class ConversionWorld(BootstrapWorld):
                 MemberDirReport(
                     ETCD_CLUSTER_ID, host.member_id, ETCD_TERM, members, (), index, index, ETCD_TERM,
                     EtcdLogPosition(self.acknowledged_revision, ETCD_TERM), EtcdLogPosition(1, 1), index, 1, index, b"",
+                    compaction_revision=0,
                 )
             )  # fmt: skip
         return True
@@ -265,6 +290,8 @@ class ConversionWorld(BootstrapWorld):
             task, revision = self.conversions[cluster_id]
             assert task.node_id == host.identity.node_id, "1: the data is not the initialiser's"
             assert revision == self.acknowledged_revision, "2, 3: an acknowledged write is lost"
+            contents = {other.content for other in self.hosts if other.read_report().is_comparable}
+            assert len(contents) <= 1 or not host.read_report().is_comparable, "7: the databases differ"
             assert all(other.is_fenced for other in self.hosts), "4: a member is not fenced"
             assert len(unpack_configuration(task.configuration).voters) == len(self.hosts), "5: a voter is missing"
             self.cluster_id = cluster_id

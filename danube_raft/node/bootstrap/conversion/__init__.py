@@ -13,11 +13,15 @@ Invariants:
 5. *Replicated.* The first configuration has all voters, so the cluster commits nothing and confirms no read until a
    majority has installed the initialiser's snapshot.
 6. *Reversible.* No node fences etcd before the conversion has succeeded, and etcd's files are never written.
+7. *Compared.* The source converts its database only if no two members' databases differ in what both hold
+   (`etcd_file/comparison.py`). Nodes of release 0.4.0 take no part in the comparison.
 
     phase.py          the steps of one node, and the rollback
     handler.py        the protocol between the nodes
     offer.py          what each node adds to its NodeInfo
+    hasher.py         the child process that hashes the database
     converter.py      the child process that reads the database and writes the store
+    job.py            runs either child process
     etcd_detector.py  finds members on which etcd still runs
 
 `storage/converted_dir.py` makes the steps on disk safe against crashes.

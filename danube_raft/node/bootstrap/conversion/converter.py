@@ -1,47 +1,31 @@
 """The child process that turns etcd's database into the first snapshot and the log of a cluster.
 
-It is a process of its own, so that the node keeps responding to its peers, survives a lack of memory, and does not hold
-the state twice afterwards. It receives a `ConversionTask` on standard input, and writes one JSON line per event:
-
-    ["progress", text]   ["warning", text]   ["done", revision]   ["error", code, message]
-
 It writes only to `store_path`, so it can be killed at any time.
 """
 
 from __future__ import annotations
 
-import gc
-import json
-import logging
-import os
 import shutil
-import signal
-import subprocess
-import sys
-from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft import errors
 from danube_raft.config import MIB
-from danube_raft.errors import ConfigInvalid, DiskFull, Fatal, NoSpace, OutOfMemory
+from danube_raft.errors import ConfigInvalid, DiskFull, NoSpace, OutOfMemory
 from danube_raft.etcd_file.reader import NO_CHECKSUM_WARNING, EtcdFile, read_etcd_file
 from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
+from danube_raft.node.bootstrap.conversion.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
-from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.offline.recover import SurvivingState, write_store
 from danube_raft.offline.state_time import StateTime
 from danube_raft.storage.data_dir import SavedIdentity
 from danube_raft.storage.files import DISK, convert_os_errors, sync_directory
 from danube_raft.storage.recovery import LogPosition
-from danube_raft.wire import codec
 from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
-PROGRESS_STEP_PERCENT = 10
 MAX_LISTED_UNSUPPORTED_ITEMS = 10
-
-log = logging.getLogger("danube_raft.conversion")
 
 
 class ConversionTask(NamedTuple):
@@ -63,68 +47,19 @@ class ConversionTask(NamedTuple):
     store_path: str = ""
 
 
-class Converter:
-    """Runs one task in a child process. After `poll`, at most one of `revision` and `error` is set."""
+class Converter(DatabaseJob):
+    """Runs one task in a child process."""
 
     def __init__(self, task: ConversionTask) -> None:
-        self.progress = "starting"
-        self.revision = 0
-        """The revision of the converted state, once it is durable."""
-        self.error: Fatal | None = None
-        self._unread_output = b""
-        self._process = subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
-            [sys.executable, "-P", "-m", __name__, str(os.getpid())],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            process_group=0,
-        )
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._output = self._process.stdout
-        os.set_blocking(self._output.fileno(), False)
-        # If the child has already exited, `poll` reports that.
-        with suppress(BrokenPipeError), self._process.stdin as task_pipe:
-            task_pipe.write(codec.pack(task))
+        super().__init__(__name__, task)
 
-    def poll(self) -> None:
-        """Process the child's new events without blocking."""
-        exit_code = self._process.poll()
-        *lines, self._unread_output = (self._unread_output + (self._output.read() or b"")).split(b"\n")
-        for kind, *fields in map(json.loads, lines):
-            if kind == "progress":
-                (self.progress,) = fields
-            elif kind == "warning":
-                log.warning("%s", *fields)
-            elif kind == "done":
-                (self.revision,) = fields
-            else:
-                self.error = fatal_error(*fields)
-        if exit_code is not None and not self.revision and self.error is None:
-            self.error = _describe_exit(exit_code)
-
-    def close(self) -> None:
-        """End the child, if it still runs."""
-        self._process.kill()
-        self._process.wait()
-        self._output.close()
+    @property
+    def revision(self) -> int:
+        """The revision of the converted state once it is durable, and 0 before."""
+        return int(self._result or 0)
 
 
-def fatal_error(code: int, message: str) -> Fatal:
-    """Rebuild an error that another process or node has reported."""
-    error = errors.from_wire(code, message)
-    return error if isinstance(error, Fatal) else Fatal(message)
-
-
-def _describe_exit(exit_code: int) -> Fatal:
-    if exit_code in (OutOfMemory.exit_code, -signal.SIGKILL, -signal.SIGABRT):
-        cause = "ran out of memory" if exit_code > 0 else "was killed, probably for lack of memory"
-        return OutOfMemory(
-            f"the process that reads etcd's database {cause}. Give the node more memory, or compact etcd's history"
-        )
-    return Fatal(f"the process that reads etcd's database exited with code {exit_code}. See its output in the log")
-
-
-def convert(task: ConversionTask, report: Callable[[str, str], None]) -> int:
+def convert(task: ConversionTask, report: ReportEvent) -> int:
     """Write the store durably and return its revision. `report` receives progress and warnings. Raises Fatal."""
     etcd_file = _read_database(task, report)
     machine = etcd_file.machine
@@ -147,15 +82,12 @@ def convert(task: ConversionTask, report: Callable[[str, str], None]) -> int:
     return machine.revision
 
 
-def _read_database(task: ConversionTask, report: Callable[[str, str], None]) -> EtcdFile:
+def _read_database(task: ConversionTask, report: ReportEvent) -> EtcdFile:
     """Read the state, with as much of its history as the quota and every member's memory can hold."""
     path = Path(task.database_path)
     quota_bytes = task.quota_bytes or DEFAULT_QUOTA_BYTES
     capacity_bytes = largest_store_bytes(task.memory_limit[0])
-
-    def report_percent(percent: int) -> None:
-        report("progress", f"{percent - percent % PROGRESS_STEP_PERCENT}% of the database read")
-
+    report_percent = partial(report_percent_read, report)
     try:
         with convert_os_errors(path, "read"), path.open("rb") as file:
             return read_etcd_file(
@@ -204,27 +136,5 @@ def _check_can_serve(task: ConversionTask, etcd_file: EtcdFile) -> None:
         )
 
 
-def _main() -> None:
-    last_event: tuple[object, ...] = ()
-
-    def write_event(*event: object) -> None:
-        nonlocal last_event
-        if event != last_event:
-            last_event = event
-            print(json.dumps(event), flush=True)  # noqa: T201 -- read by the parent
-
-    die_with_parent(int(sys.argv[1]))
-    set_process_name(b"etcd-converter")
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
-    gc.disable()
-    try:
-        write_event("done", convert(ConversionTask(*codec.unpack(sys.stdin.buffer.read())), write_event))
-    except Fatal as error:
-        write_event("error", error.code, error.message)
-    except MemoryError:
-        os._exit(OutOfMemory.exit_code)
-
-
 if __name__ == "__main__":
-    _main()
+    serve_job(b"etcd-converter", lambda fields, report: convert(ConversionTask(*fields), report))

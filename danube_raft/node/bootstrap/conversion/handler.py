@@ -6,6 +6,8 @@ It differs from an ordinary bootstrap in how a plan comes about:
   responds without a directory of etcd becomes a reservation, like an unstarted member, and joins afterwards.
 - The initialiser is the *source*: the first voter whose database is complete. All nodes derive it from the same
   reports, and agree only to its plan.
+- Every node hashes its database and offers the hashes. The source compares them before it creates a plan, so a node
+  that is bound to a plan need not hash its database again after a restart.
 - The source converts its database first, and requests the agreements afterwards. It abandons its plan when it restarts.
 - An agreement also ends if a node with a new ID and a report responds at the initialiser's address. The initialiser has
   then either never fenced etcd, and so never completed the cluster, or an operator has returned it to etcd.
@@ -22,11 +24,15 @@ from typing import NamedTuple
 
 from danube_raft.config import SEEDS_MAX, Config
 from danube_raft.config.peer_urls import peer_url_address
-from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.errors import ConfigInvalid, Corrupt, Fatal
+from danube_raft.etcd_file import comparison
 from danube_raft.etcd_file.completeness import decide_completeness
+from danube_raft.etcd_file.hashes import DatabaseHashes, RevisionRange
 from danube_raft.etcd_file.member_dir import MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
-from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter, fatal_error
+from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
+from danube_raft.node.bootstrap.conversion.hasher import Hasher
+from danube_raft.node.bootstrap.conversion.job import fatal_error
 from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.storage.converted_dir import StagingDir
@@ -85,17 +91,23 @@ class ConversionBootstrap(Bootstrap):
         config: Config,
         staging_dir: StagingDir,
         offer: Offer,
+        start_hasher: Callable[[list[RevisionRange]], Hasher],
         start_converter: Callable[[ConversionTask], Converter],
         on_converting: Callable[[int], None],
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        """`on_converting` receives the size of the database, repeatedly while any member converts it."""
+        """`on_converting` receives the size of the database, repeatedly while any member hashes or converts it."""
         super().__init__(config, staging_dir, random_below, wall_clock_ms)
         self.error: Fatal | None = None
         self._staging_dir = staging_dir
         self._offer = offer
         self._report = MemberDirReport.unpack(offer.packed_report)
+        self._start_hasher = start_hasher
+        self._hasher: Hasher | None = None
+        self._hashed_ranges: list[RevisionRange] = []
+        """The ranges for which the last hasher was started."""
+        self._warnings: set[str] = set()
         self._start_converter = start_converter
         self._on_converting = on_converting
         self._plan: Plan | None = None
@@ -106,13 +118,12 @@ class ConversionBootstrap(Bootstrap):
         self._abandon_plan()
 
     def close(self) -> None:
-        """End the converter."""
-        plan, self._plan = self._plan, None
-        if plan is not None:
-            plan.converter.close()
+        """End the child processes."""
+        self._close_hasher()
+        self._close_converter()
 
     def next_timer(self) -> int:
-        """The converter has no edge, so it is polled."""
+        """The child processes have no edge, so they are polled."""
         return self._now + POLL_INTERVAL_MS
 
     # ---------------------------------------------------------------- messages
@@ -172,10 +183,14 @@ class ConversionBootstrap(Bootstrap):
             source = _choose_source(participants)
         except ConfigInvalid as error:
             return self._fail(error, now)
+        self._on_converting(max(participant.offer.database_bytes for participant in participants))
+        if not source.report.is_comparable:
+            self._warn_once(f"etcd's databases are not compared, because the source {source.name} runs release 0.4.0")
+        if hash_error := self._advance_hasher(participants):
+            return self._fail(hash_error, now)
         if source.member == self._own_member:
             return self._advance_plan(participants, now)
         self._abandon_plan()
-        self._on_converting(source.offer.database_bytes)
         if source.offer.revision:
             self._source_id, self._staging_dir.converted_revision = source.member.node_id, source.offer.revision
         return [f"member {source.name} is converting etcd's data: {source.offer.progress or 'starting'}"]
@@ -216,19 +231,75 @@ class ConversionBootstrap(Bootstrap):
                 f"joined: {_RESTART_ETCD}"
             )
 
+    def _advance_hasher(self, participants: list[Participant]) -> Fatal | None:
+        """Hash the ranges that the members share, and offer the result. Returns the error if that fails."""
+        ranges = comparison.list_ranges_to_hash(self._report, _list_comparable_reports(participants))
+        if ranges != self._hashed_ranges:
+            self._close_hasher()
+            self._hashed_ranges, self._hasher = ranges, self._start_hasher(ranges)
+        if (hasher := self._hasher) is None:
+            return None
+        hasher.poll()
+        if hasher.packed_hashes:
+            self._offer = self._offer._replace(packed_hashes=hasher.packed_hashes)
+            self._close_hasher()
+        if hasher.error is None:
+            return None
+        message = f"cannot hash the database of member {self._report.label}: {hasher.error.message}"
+        if isinstance(hasher.error, Corrupt):
+            reports = [participant.report for participant in participants]
+            message += f". {comparison.describe_repair([self._report], reports)}"
+        return fatal_error(hasher.error.code, message)
+
+    def _compare_databases(self, participants: list[Participant]) -> str:
+        """Return whose hashes are missing; empty if the databases agree. Raises Corrupt if they differ."""
+        reports = _list_comparable_reports(participants)
+        hashes, pending_names = {}, []
+        for participant in participants:
+            report = participant.report
+            if not report.is_comparable:
+                self._warn_once(f"the database of {participant.name} is not compared, because it runs release 0.4.0")
+            elif ranges := comparison.list_ranges_to_hash(report, reports):
+                with suppress(codec.Malformed):
+                    hashes[report] = DatabaseHashes.unpack(participant.offer.packed_hashes)
+                if report not in hashes or not hashes[report].keys.keys() >= set(ranges):
+                    pending_names.append(participant.name)
+        if pending_names:
+            return f"comparing etcd's databases: waiting for the hashes of {', '.join(pending_names)}"
+        complete_ids = decide_completeness(participant.report for participant in participants).complete_ids
+        complete_index = min(report.applied_index for report in reports if report.member_id in complete_ids)
+        if difference := comparison.compare_databases(hashes, complete_index):
+            raise Corrupt(difference)
+        confirmed_revision = comparison.find_confirmed_revision(self._report, reports)
+        if len(reports) > 1 and confirmed_revision < self._report.revision:
+            self._warn_once(
+                f"revisions {confirmed_revision + 1} to {self._report.revision} are not compared, because the "
+                "databases of all other members lag"
+            )
+        return ""
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            log.warning("%s", text)
+
     def _advance_plan(self, participants: list[Participant], now: int) -> list[str]:
-        """As the source, convert the database, and then request the agreements."""
+        """As the source, compare the databases, convert this node's, and then request the agreements."""
         # The plan lists learners as voters, because only the first snapshot determines a member's kind.
         planned_members = pack_configuration(Configuration(tuple(participant.member for participant in participants)))
         if self._plan is None or self._plan.founding_record.configuration != planned_members:
             self._abandon_plan()
+            try:
+                if wait_reason := self._compare_databases(participants):
+                    return [wait_reason]
+            except Corrupt as error:
+                return self._fail(error, now)
             cluster_id, node_id = 1 + self._random_below(NODE_ID_LIMIT - 1), self._own_member.node_id
             self._plan = Plan(
                 FoundingRecord(cluster_id, node_id, planned_members, self._wall_clock_ms()),
                 self._start_converter(_create_task(node_id, cluster_id, self._report, participants)),
             )
         founding_record, converter = self._plan
-        self._on_converting(self._offer.database_bytes)
         if self._founding_record is None:
             converter.poll()
             if converter.error is not None:
@@ -240,8 +311,18 @@ class ConversionBootstrap(Bootstrap):
             self._persist_founding_record(founding_record)
         return self._collect_prepare_init_acks(now)
 
+    def _close_hasher(self) -> None:
+        hasher, self._hasher = self._hasher, None
+        if hasher is not None:
+            hasher.close()
+
+    def _close_converter(self) -> None:
+        plan, self._plan = self._plan, None
+        if plan is not None:
+            plan.converter.close()
+
     def _abandon_plan(self) -> None:
-        self.close()
+        self._close_converter()
         if self._founding_record is not None and self._founding_record.initialiser == self._own_member.node_id:
             self._discard_founding_record()
 
@@ -342,6 +423,10 @@ def member_address(member: StoredMember) -> str:
 def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:
     """Return the members that must respond: those that have ever started, or all after a restore, which drops names."""
     return [member for member in members if member.name or own_report.initial_data_sha256]
+
+
+def _list_comparable_reports(participants: list[Participant]) -> list[MemberDirReport]:
+    return [participant.report for participant in participants if participant.report.is_comparable]
 
 
 def _choose_source(participants: list[Participant]) -> Participant:

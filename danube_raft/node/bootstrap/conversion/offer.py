@@ -28,16 +28,22 @@ class Offer(NamedTuple):
     Nodes do not forward errors, because nodes that restart automatically would pass one around forever.
     """
     is_exiting: bool = False
+    packed_hashes: bytes = b""
+    """The `DatabaseHashes` of the ranges that the members share; empty until this node has computed them."""
 
 
 _FIELD_TYPES = tuple(get_type_hints(Offer).values())
+_OLDEST_FIELD_COUNT = Offer._fields.index("packed_hashes")
+"""Release 0.4.0 sends only this many fields."""
 
 
 def unpack_offer(data: bytes) -> Offer:
     """Unpack an offer, ignoring fields that a later version has added. Raises `codec.Malformed`."""
     fields = codec.unpack(data)
     codec.expect(
-        type(fields) is tuple and tuple(map(type, fields[: len(_FIELD_TYPES)])) == _FIELD_TYPES,
+        type(fields) is tuple
+        and len(fields) >= _OLDEST_FIELD_COUNT
+        and tuple(map(type, fields[: len(_FIELD_TYPES)])) == _FIELD_TYPES[: len(fields)],
         "a field of a conversion offer is missing or of the wrong type",
     )
     return Offer(*fields[: len(_FIELD_TYPES)])

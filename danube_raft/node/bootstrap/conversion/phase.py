@@ -29,6 +29,7 @@ from danube_raft.node.boot import read_node_keys
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.etcd_detector import EtcdDetector
 from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, expected_members, member_address
+from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.key_delivery.listeners import is_etcd_running
 from danube_raft.node.memory_budget import apply_limit_setting
@@ -149,6 +150,7 @@ def _bootstrap(
         config,
         staging_dir,
         _create_offer(config, find_database(), report),
+        lambda revision_ranges: Hasher(find_database(), revision_ranges),
         start_converter,
         extend_start_timeout,
         secrets.randbelow,

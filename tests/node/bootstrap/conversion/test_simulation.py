@@ -9,6 +9,8 @@ import pytest
 from conversion_world import ConversionWorld
 
 from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS
+from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
+from danube_raft.wire import codec
 
 SEEDS = range(int(os.environ.get("CONVERSION_SEEDS", "24")))
 FAULT_COUNT = 30
@@ -135,6 +137,32 @@ def test_all_nodes_exit_and_leave_only_files_of_etcd(world, cause):
     for host in world.hosts:
         assert cause in host.error.message
         assert [path.name for path in host.path.iterdir()] == ["member"]
+
+
+@pytest.mark.parametrize("content", [b"corrupt", None])
+@pytest.mark.parametrize("member_id", [1, 3])
+def test_corrupt_member_is_named_by_all_and_nothing_changes(world, member_id, content):
+    world.hosts[member_id - 1].content = content
+    world.start_stopped_hosts()
+    assert world.run(lambda: not any(host.up for host in world.hosts), LIMIT_MS)
+    for host in world.hosts:
+        assert f"out of the data directory of m ({member_id})" in host.error.message
+        assert [path.name for path in host.path.iterdir()] == ["member"]
+
+
+@pytest.mark.parametrize("member_id", [1, 3])
+def test_member_that_cannot_hash_converts_with_warning(world, caplog, member_id):
+    host = world.hosts[member_id - 1]
+    host.write_report(host.read_report()._replace(compaction_revision=-1))
+    converge(world)
+    assert "runs release 0.4.0" in caplog.text
+
+
+def test_offer_without_hashes_is_accepted():
+    offer = Offer(b"report", 1, 2, 3, True)
+    assert unpack_offer(codec.pack(offer[:10])) == offer
+    with pytest.raises(codec.Malformed):
+        unpack_offer(codec.pack(offer[:9]))
 
 
 def test_member_that_alone_returned_to_etcd_rejoins(world):
