@@ -179,6 +179,7 @@ def test_learner_and_unstarted_and_wiped_members_keep_ids(tmp_path):
         hosts.stop()
         shutil.rmtree(hosts[2].data_dir)
         hosts.start(*DANUBE_RAFT)
+        hosts[0].await_serving()
         assert hosts[0].read_state() == state
         assert hosts[2].read_state()[2:] == state[2:]
         until(lambda: hosts[2].list_members() == members, "the same members")
