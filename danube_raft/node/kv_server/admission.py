@@ -46,7 +46,8 @@ from danube_raft.wire import feature_levels, level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
-from danube_raft.wire.limits import MAX_REQUEST_BYTES
+from danube_raft.wire.lease_operations import LeaseGrantOp
+from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_REQUEST_BYTES
 from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
@@ -148,11 +149,13 @@ class Admission(Service):
         if self._space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
-        if not needs_space(machine.history, machine.leases, parse_operation(request.fields)):
+        if not needs_space(machine.history, machine.leases, op := parse_operation(request.fields)):
             return
         if self._space_status.low:
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
-        self._memory.check_growth(pending_write_bytes)
+        # At most one backup lease exists, and a store that fills the memory needs its backups.
+        if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
+            self._memory.check_growth(pending_write_bytes)
 
     # ---------------------------------------------------------------- catching up
 

@@ -8,12 +8,14 @@ import pytest
 from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import MIB, Config
-from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.errors import LeaseExists, NoSpace, Overloaded
 from danube_raft.node.consensus.memory_capacity import REPORT_LIFETIME_MS
 from danube_raft.node.readiness import fault_reasons
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import peer
 from danube_raft.wire.client import REPLY_STATUS
+from danube_raft.wire.lease_operations import LeaseGrantOp
+from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.records import VALUE
 
 CAPACITY_BYTES = 2 * MIB
@@ -67,6 +69,23 @@ def test_smallest_follower_limits_the_writes_of_every_node():
         )
         assert fault_reasons(node.kv_status()) == [message]
         assert cluster.call(node, "get", "/fill/0")[0] == 0
+
+
+def test_backup_lease_is_granted_near_and_at_the_capacity():
+    cluster, leader, _, other_node = start_cluster()
+
+    def send_grant(node, lease_id):
+        return node.send("lease_grant", *LeaseGrantOp(ttl_ms=60_000, id=lease_id).to_wire())
+
+    requests = [leader.send("put", "/large", bytes(MIB)), send_grant(leader, 5), send_grant(leader, BACKUP_LEASE_ID)]
+    cluster.advance(100)
+    assert [leader.pop_replies(request)[0][REPLY_STATUS] for request in requests] == [0, Overloaded.code, 0]
+    assert cluster.call(leader, "put", "/last", bytes(MIB))[0] == 0
+    cluster.advance(500)
+    requests = [send_grant(other_node, 5), send_grant(other_node, BACKUP_LEASE_ID)]
+    cluster.advance(100)
+    statuses = [other_node.pop_replies(request)[0][REPLY_STATUS] for request in requests]
+    assert statuses == [NoSpace.code, LeaseExists.code]
 
 
 def test_delete_makes_room_without_a_manual_compaction(caplog):
