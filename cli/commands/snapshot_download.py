@@ -13,9 +13,10 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
-from tempfile import gettempdir
+from tempfile import gettempdir, mkstemp
 from typing import IO, TYPE_CHECKING
 
+from danube_raft.backup.location import NAME_PREFIX, sync_and_evict
 from danube_raft.errors import Corrupt, Timeout
 from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
@@ -33,12 +34,20 @@ MAX_ATTEMPTS = 3
 """Maximum number of download attempts. The node may replace its snapshot with a newer one during a download."""
 
 
+def _create_temporary_file(file: Path) -> Path:
+    """Create an empty file next to `file`. Its name is unique, because another command may save to the same file."""
+    descriptor, name = mkstemp(TEMP_SUFFIX, NAME_PREFIX, file.parent)
+    os.close(descriptor)
+    return Path(name)
+
+
 def check_writable(file: Path) -> None:
     """Check that the file is writable before a node is made to take a snapshot. Raises DiskFailed."""
-    temp_path = file.with_name(file.name + TEMP_SUFFIX)
     with convert_os_errors(file, "write"):
-        os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT, 0o600))
-        temp_path.unlink()
+        # This rejects a name that is too long.
+        with suppress(FileNotFoundError):
+            file.lstat()
+        _create_temporary_file(file).unlink()
 
 
 def save(
@@ -75,14 +84,14 @@ def _download(
 ) -> SnapshotMeta | None:
     """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
     # A temporary file without a name cannot be renamed, and has no content to protect.
-    temp_path = file if file.parent == DESCRIPTOR_DIRECTORY else file.with_name(file.name + TEMP_SUFFIX)
+    with convert_os_errors(file, "write"):
+        temp_path = file if file.parent == DESCRIPTOR_DIRECTORY else _create_temporary_file(file)
     try:
         with convert_os_errors(Path(gettempdir()) if temp_path == file else file, "write"):
-            descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            descriptor = os.open(temp_path, os.O_WRONLY | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as output:
                 is_complete = _write_chunks(store, remote_meta, output, progress)
-                output.flush()
-                os.fsync(descriptor)
+                sync_and_evict(output)
         if not is_complete:
             return None
         progress.start_phase("checking the snapshot")

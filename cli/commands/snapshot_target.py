@@ -62,6 +62,8 @@ def save_to_target(
             if not recipients:
                 return SavedBackup(target, *download(path))
             location, name = BackupDirectory(path.parent), path.name
+        if not name:
+            _wait_for_unused_name(location)
         started_at, snapshot_path = time.time(), cleanup.enter_context(temporary_file())
         endpoint, meta = download(snapshot_path)
         name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
@@ -79,6 +81,15 @@ def save_to_target(
         return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
 
 
+def _wait_for_unused_name(location: Location) -> None:
+    """Wait for the next second if a backup is named after this second, so that the new backup does not replace it."""
+    # A directory may be writable but not readable.
+    with suppress(DanubeRaftError):
+        backups, now = find_backups(location.list_files(), time.time()), time.time()
+        if any(backup.started_at == int(now) for backup in backups):
+            time.sleep(1 - now % 1)
+
+
 def _has_encrypted_backup(location: Location) -> bool:
     # The backup is already saved, so a location that cannot be listed must not fail the command.
     with suppress(DanubeRaftError):
@@ -86,7 +97,7 @@ def _has_encrypted_backup(location: Location) -> bool:
     return False
 
 
-def _open_backup_location(target: str) -> tuple[Location | None, str]:
+def _open_backup_location(target: str) -> tuple[BackupDirectory | S3Prefix | None, str]:
     """Return the directory or S3 prefix of the target, if it has one, and the name if the target specifies it."""
     if is_url(target):
         url, name = split_object_url(target) if target.endswith(_OBJECT_SUFFIXES) else (target, "")

@@ -1,7 +1,7 @@
 """A place that holds backups: a directory, or a prefix in an S3 bucket.
 
-A location stores files by name. It does not interpret them: `catalog.py` decides which files are backups. A file in a
-directory is readable only by its owner, because a backup contains all values.
+A location stores files by name. It does not interpret them: `catalog.py` decides which files are backups, and
+`transfer.py` writes them. A file in a directory is readable only by its owner, because a backup contains all values.
 """
 
 from __future__ import annotations
@@ -9,10 +9,9 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import IO, NamedTuple, Protocol
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.files import DISK, convert_os_errors, is_directory
@@ -49,12 +48,6 @@ class Location(Protocol):
     def read(self, name: str) -> Iterator[bytes]:
         """The content of a file, from the storage and not from a cache."""
 
-    def write(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Create or replace a file durably. After an error, the file may be incomplete."""
-
-    def rename(self, name: str, new_name: str) -> None:
-        """Rename a file durably. The file `new_name` appears or is replaced atomically."""
-
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
 
@@ -77,10 +70,13 @@ class BackupDirectory:
                     f"cannot use backup_dir {self._path}: no such directory; create it or mount its volume"
                 )
             for path in self._path.iterdir():
-                # Another node may have deleted the file.
-                with suppress(FileNotFoundError):
+                try:
                     if path.name.startswith(NAME_PREFIX) and stat.S_ISREG((attributes := path.stat()).st_mode):
                         files.append(StoredFile(path.name, attributes.st_size, attributes.st_mtime))
+                except OSError as error:
+                    # Another node may have deleted the file, and a link may lead anywhere.
+                    if not isinstance(error, FileNotFoundError) and not path.is_symlink():
+                        raise
         return files
 
     def list_names(self) -> list[str]:
@@ -93,6 +89,7 @@ class BackupDirectory:
             yield chunk
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Create or replace a file durably. After an error, the file may be incomplete."""
         path, synced_bytes = self._path / name, 0
         with convert_os_errors(path, "write"):
             # Always create a new file, because an existing file may have other permissions or be a link.
@@ -105,19 +102,24 @@ class BackupDirectory:
                         os.fsync(file.fileno())
                         synced_bytes = file.tell()
                     self._on_progress()
-                file.flush()
-                os.fsync(file.fileno())
-                # Evict the file from the page cache, so that verification reads the disk.
-                if hasattr(os, "posix_fadvise"):
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                sync_and_evict(file)
 
     def rename(self, name: str, new_name: str) -> None:
+        """Rename a file durably. The file `new_name` appears or is replaced atomically."""
         with convert_os_errors(self._path / new_name, "write"):
             DISK.rename(self._path / name, self._path / new_name)
 
     def delete(self, name: str) -> None:
         with convert_os_errors(self._path / name, "delete"):
             (self._path / name).unlink(missing_ok=True)
+
+
+def sync_and_evict(file: IO[bytes]) -> None:
+    """Fsync a file and evict it from the page cache, so that its verification reads the disk. Raises OSError."""
+    file.flush()
+    os.fsync(file.fileno())
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def read_chunks(path: Path) -> Iterator[bytes]:

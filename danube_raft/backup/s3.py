@@ -4,20 +4,26 @@
   which can repeat the signed request, only the code and the message are reported.
 - A request is retried only briefly, because the node retries a failed backup, and an operator waits for a command.
 - An object is read in ranges, each on condition that the object has not changed.
+- An upload carries checksums, as Object Lock requires, and the object appears only when the upload is complete.
+- A response is no evidence that a write or a delete has or has not taken effect. Callers read or list afterwards.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import secrets
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote, urlencode
 
 from danube_raft.backup.location import NAME_PREFIX, ProgressCallback, StoredFile
+from danube_raft.backup.s3_listing import ListingFailed, Page, fetch_page
 from danube_raft.errors import DanubeRaftError, InvalidArgument
 
 if TYPE_CHECKING:
@@ -25,14 +31,16 @@ if TYPE_CHECKING:
 
 PART_BYTES = 5 << 20
 """The size of an uploaded part and of a downloaded range. S3 accepts no smaller parts, and at most 10,000."""
-MAX_SERVER_COPY_BYTES = 1 << 30
-"""S3 renames by copying, in a single request of at most 5 GB that must not time out. A larger object is sent again."""
 REQUEST_TIMEOUT = timedelta(minutes=2)
 RETRY_TIMEOUT = timedelta(seconds=30)
 MAX_RETRIES = 5
+FIRST_RETRY_DELAY = timedelta(milliseconds=100)
+MAX_CLOCK_SKEW = timedelta(minutes=15)
+"""S3 accepts a request from a clock that lags this much, so a presigned URL is valid for that much longer."""
 MAX_CAUSE_CHARACTERS = 300
 
 _URL_PATTERN = re.compile(r"s3://([\w.-]+)(?:/(.*))?", re.ASCII | re.IGNORECASE)
+_UPLOAD_ID_ATTRIBUTE = "danube-raft-upload"
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _SECRET_VARIABLE_PATTERN = re.compile(r"AWS_.*(KEY|KEY_ID|KEY_BASE64|TOKEN)")
 _CHECK_CREDENTIALS = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -82,6 +90,8 @@ class S3Prefix:
         self._bucket, self._prefix = parse_url(url)
         self._on_progress = on_progress
         self._store = _create_store(self._bucket)
+        self._upload_id = ""
+        """The random ID that the latest `write` has stored in the metadata of its object."""
 
     def address(self, name: str = "") -> str:
         return f"s3://{self._bucket}/{self._key(name)}"
@@ -90,20 +100,30 @@ class S3Prefix:
         return f"{self._prefix}/{name}".strip("/")
 
     def list_files(self) -> list[StoredFile]:
-        with self._convert_errors("list"):
-            objects = self._store.list_with_delimiter(self._prefix or None)["objects"]
-        return [
-            StoredFile(name, item["size"], item["last_modified"].timestamp())
-            for item in objects
-            if (name := item["path"].removeprefix(f"{self._prefix}/")).startswith(NAME_PREFIX)
-        ]
+        return [file for page in self._list_pages() for file in page.objects if file.name.startswith(NAME_PREFIX)]
 
     def list_names(self) -> list[str]:
-        with self._convert_errors("list"):
-            listing = self._store.list_with_delimiter(self._prefix or None)
-        keys = [item["path"] for item in listing["objects"]] + [f"{key}/" for key in listing["common_prefixes"]]
-        # An object with the name of the prefix itself is the marker of a folder.
-        return [key.removeprefix(f"{self._prefix}/") for key in keys if key.rstrip("/") != self._prefix]
+        return [name for page in self._list_pages() for name in (*(file.name for file in page.objects), *page.prefixes)]
+
+    def _list_pages(self) -> Iterator[Page]:
+        """Yield the entries directly below the prefix, with names in place of keys."""
+        directory = f"{self._prefix}/" if self._prefix else ""
+        query, used_tokens = {"list-type": "2", "encoding-type": "url", "prefix": directory}, set()
+        while True:
+            with self._convert_errors("list"):
+                objects, prefixes, token = _fetch_page_with_retries(_sign_listing_url(self._bucket, query))
+            self._on_progress()
+            # An object with the name of the prefix itself is the marker of a folder.
+            files = [
+                file._replace(name=file.name.removeprefix(directory)) for file in objects if file.name != directory
+            ]
+            yield Page(files, [key.removeprefix(directory) for key in prefixes if key != directory], token)
+            if not token:
+                return
+            if token in used_tokens:
+                raise S3Failed(f"cannot list {self.address()}: the server repeats a page of the listing")
+            used_tokens.add(token)
+            query["continuation-token"] = token
 
     def has_file(self, name: str) -> bool:
         """Whether the object exists and has content. Some servers present a prefix as an empty object."""
@@ -115,41 +135,57 @@ class S3Prefix:
         key = self._key(name)
         with self._convert_errors("read", name):
             attributes = self._store.head(key)
+            if attributes["e_tag"] is None:
+                raise S3Failed(f"cannot read {self.address(name)}: the server's response has no ETag")
             for offset in range(0, attributes["size"], PART_BYTES):
                 byte_range = (offset, min(offset + PART_BYTES, attributes["size"]))
                 response = self._store.get(key, options={"range": byte_range, "if_match": attributes["e_tag"]})
+                if response.meta["size"] != attributes["size"]:
+                    raise S3Failed(f"cannot read {self.address(name)}: the server reports different sizes for it")
                 self._on_progress()
                 yield bytes(response.bytes())
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Create or replace an object. If `chunks` raises an error, the upload is not completed."""
+        has_started = False
+
         def report_progress() -> Iterator[bytes]:
+            nonlocal has_started
+            has_started = True
             for chunk in chunks:
                 self._on_progress()
                 yield chunk
 
-        # After an error, obstore aborts the multipart upload if it can still reach the server.
-        with self._convert_errors("write", name):
-            self._store.put(self._key(name), report_progress(), chunk_size=PART_BYTES, max_concurrency=2)
+        def upload(store: S3Store) -> None:
+            attributes = {_UPLOAD_ID_ATTRIBUTE: self._upload_id}
+            # After an error, obstore aborts the multipart upload if it can still reach the server.
+            with self._convert_errors("write", name):
+                store.put(
+                    self._key(name), report_progress(), attributes=attributes, chunk_size=PART_BYTES, max_concurrency=2
+                )
 
-    def rename(self, name: str, new_name: str) -> None:
-        with self._convert_errors("write", new_name):
-            size_bytes = self._store.head(self._key(name))["size"]
-            if size_bytes <= MAX_SERVER_COPY_BYTES:
-                self._store.copy(self._key(name), self._key(new_name))
-            else:
-                # obstore cannot send a request from the thread in which it consumes an iterator.
-                with ThreadPoolExecutor(1) as reader:
-                    chunks = self.read(name)
-                    self.write(new_name, iter(lambda: reader.submit(next, chunks, b"").result(), b""))
-            copied_bytes = self._store.head(self._key(new_name))["size"]
-        if copied_bytes != size_bytes:
-            self.delete(new_name)
-            raise S3Failed(
-                f"cannot write {self.address(new_name)}: the copy has {copied_bytes} bytes instead of {size_bytes}"
-            )
-        # The new object is complete. Retention deletes a leftover, or reports why it cannot.
-        with suppress(S3Failed):
-            self.delete(name)
+        self._upload_id = secrets.token_hex(16)
+        try:
+            upload(_create_store(self._bucket, checksum_algorithm=os.environ.get("AWS_CHECKSUM_ALGORITHM", "SHA256")))
+        except S3Failed as error:
+            # A server without checksums rejects the request that starts the upload.
+            if has_started or not re.search("NotImplemented|HTTP 501|checksum", error.message, re.IGNORECASE):
+                raise
+            upload(self._store)
+
+    def copy(self, name: str, new_name: str) -> None:
+        """Copy an object through this host, because CopyObject has a size limit and carries no checksum."""
+        # obstore cannot send a request from the thread in which it consumes an iterator.
+        with ThreadPoolExecutor(1) as reader:
+            chunks = self.read(name)
+            self.write(new_name, iter(lambda: reader.submit(next, chunks, b"").result(), b""))
+
+    def is_from_latest_write(self, name: str) -> bool:
+        """Whether the object exists, and was created by the latest `write` or `copy` of this instance."""
+        with self._convert_errors("read", name), suppress(FileNotFoundError):
+            attributes = self._store.get(self._key(name), options={"head": True}).attributes
+            return attributes.get(_UPLOAD_ID_ATTRIBUTE) == self._upload_id
+        return False
 
     def delete(self, name: str) -> None:
         with self._convert_errors("delete", name), suppress(FileNotFoundError):
@@ -162,12 +198,53 @@ class S3Prefix:
         try:
             yield
         except (BaseError, OSError) as error:
-            error_type = S3AccessDenied if isinstance(error, PermissionDeniedError) else S3Failed
+            is_denied = isinstance(error, PermissionDeniedError) or getattr(error, "status", 0) == 403
+            error_type = S3AccessDenied if is_denied else S3Failed
             raise error_type(f"cannot {operation} {self.address(name)}: {describe_failure(str(error))}") from None
 
 
-def _create_store(bucket: str) -> S3Store:
+def _sign_listing_url(bucket: str, query: dict[str, str]) -> str:
+    """Return the presigned URL of a listing with the delimiter `/`.
+
+    obstore has the credentials, but signs only URLs of the form ENDPOINT/KEY. The query therefore goes into the
+    endpoint, and the slash before the empty key becomes the value of its last parameter.
+    """
+    from obstore import sign  # noqa: PLC0415 -- an optional extra
+
+    def sign_root(**config: Any) -> str:
+        return sign(_create_store(bucket, **config), "GET", "", REQUEST_TIMEOUT + RETRY_TIMEOUT + MAX_CLOCK_SKEW)
+
+    # This signature is discarded, so it needs no real credentials.
+    bucket_url = sign_root(access_key_id="-", secret_access_key="-").partition("?")[0]  # noqa: S106
+    endpoint = f"{bucket_url}?{urlencode(query, quote_via=quote)}&delimiter="
+    if os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in ("1", "true", "on", "yes", "y"):
+        return f"{endpoint}/"
+    return sign_root(aws_endpoint_url_s3=endpoint, virtual_hosted_style_request=True)
+
+
+def _fetch_page_with_retries(url: str) -> Page:
+    deadline, retry_count = time.monotonic() + RETRY_TIMEOUT.total_seconds(), 0
+    while True:
+        try:
+            return fetch_page(url, _read_ca_certificates(), REQUEST_TIMEOUT.total_seconds())
+        except ListingFailed as error:
+            if not error.is_transient or retry_count == MAX_RETRIES or time.monotonic() > deadline:
+                raise
+        time.sleep(FIRST_RETRY_DELAY.total_seconds() * 2**retry_count)
+        retry_count += 1
+
+
+def _read_ca_certificates() -> bytes | None:
     """Raises InvalidArgument."""
+    ca_file = os.environ.get("AWS_CA_BUNDLE")
+    try:
+        return Path(ca_file).read_bytes() if ca_file else None
+    except OSError as error:
+        raise InvalidArgument(f"cannot read AWS_CA_BUNDLE {ca_file}: {error.strerror}") from None
+
+
+def _create_store(bucket: str, **config: Any) -> S3Store:
+    """Return a client whose `config` overrides the environment. Raises InvalidArgument."""
     try:
         from obstore.exceptions import BaseError  # noqa: PLC0415 -- an optional extra
         from obstore.store import S3Store  # noqa: PLC0415
@@ -180,16 +257,16 @@ def _create_store(bucket: str) -> S3Store:
         if not re.fullmatch(r"https?://(\[[0-9a-fA-F:.]+\]|[\w.-]+)(:\d{1,5})?(/[\w./-]*)?", endpoint, re.ASCII):
             raise InvalidArgument(f"{endpoint_variable} must have the form https://HOST[:PORT] or http://HOST[:PORT]")
         client_options["allow_http"] = endpoint.startswith("http://")
-    if ca_file := os.environ.get("AWS_CA_BUNDLE"):
-        try:
-            client_options["root_certificate"] = Path(ca_file).read_bytes()
-        except OSError as error:
-            raise InvalidArgument(f"cannot read AWS_CA_BUNDLE {ca_file}: {error.strerror}") from None
+    if ca_certificates := _read_ca_certificates():
+        client_options["root_certificate"] = ca_certificates
     try:
         return S3Store(
             bucket,
             client_options=client_options,
             retry_config={"max_retries": MAX_RETRIES, "retry_timeout": RETRY_TIMEOUT},
+            # Not every server implements DeleteObjects.
+            disable_bulk_delete=True,
+            **config,
         )
     except (BaseError, ValueError) as error:
         raise InvalidArgument(f"the AWS_* environment variables are invalid: {describe_failure(str(error))}") from None
@@ -198,10 +275,12 @@ def _create_store(bucket: str) -> S3Store:
 def _clean_variables() -> None:
     """Remove the line ends and quotes that secret files and env files add. obstore reads the environment itself."""
     for variable in [variable for variable in os.environ if variable.startswith("AWS_")]:
-        value = os.environ.pop(variable).strip("\ufeff \t\r\n'\"")
+        value = os.environ[variable].strip("\ufeff \t\r\n'\"")
         if not value.isprintable():
             raise InvalidArgument(f"{variable} contains a line break or another control character")
-        if value:
+        if not value:
+            del os.environ[variable]
+        elif value != os.environ[variable]:
             os.environ[variable] = value
 
 

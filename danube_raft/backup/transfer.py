@@ -1,8 +1,11 @@
 """Stores a snapshot file as a backup, in a directory or in S3.
 
-1. The snapshot is read once. It is hashed, optionally encrypted, and written under a name that is not a backup's.
-2. The hash must match the snapshot's SHA-256, and the stored file, read back, must match the bytes that were written.
-3. Only then does the file get its final name.
+The snapshot is read once. It is hashed, optionally encrypted, and written. The hash must match the snapshot's SHA-256
+before the write completes, and the stored file, read back, must match the bytes that were written.
+
+- In a directory, the file is written under a temporary name, and renamed after it has been verified.
+- S3 has no rename, but an upload is atomic, so it goes to the final name. If it fails or does not verify, it is undone.
+- The content of an existing object is never lost. A verified copy of it exists until its replacement is verified.
 
 An encrypted backup is therefore verified without a private key, and its plaintext is never written to the location.
 """
@@ -10,6 +13,7 @@ An encrypted backup is therefore verified without a private key, and its plainte
 from __future__ import annotations
 
 import hashlib
+import secrets
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,7 +36,7 @@ class FileChecksum(NamedTuple):
     sha256: str
 
 
-def open_location(address: str, on_progress: ProgressCallback = lambda: None) -> Location:
+def open_location(address: str, on_progress: ProgressCallback = lambda: None) -> BackupDirectory | S3Prefix:
     """Return the location at a path or URL, without accessing it. Raises InvalidArgument."""
     return S3Prefix(address, on_progress) if is_url(address) else BackupDirectory(Path(address), on_progress)
 
@@ -86,23 +90,98 @@ class _ChunkHasher:
         return FileChecksum(self._size_bytes, self._hasher.hexdigest())
 
 
-def store_verified(location: Location, chunks: Iterable[bytes], name: str, temporary_name: str) -> FileChecksum:
-    """Write, verify and publish the file `name`. Raises Corrupt, and the errors of `location` and `chunks`."""
-    source_hasher, stored_hasher, is_published = _ChunkHasher(), _ChunkHasher(), False
+def store_verified(
+    location: BackupDirectory | S3Prefix, chunks: Iterable[bytes], name: str, temporary_name: str
+) -> FileChecksum:
+    """Store and verify the file `name`. Raises Corrupt, and the errors of `location` and `chunks`.
+
+    Only a directory uses `temporary_name`.
+    """
+    if isinstance(location, S3Prefix):
+        # Either response alone may wrongly deny that the object exists.
+        exists = location.has_file(name) or name in location.list_names()
+        return (_replace_object if exists else _create_object)(location, chunks, name)
     try:
-        location.write(temporary_name, source_hasher.pass_through(chunks))
-        for _ in stored_hasher.pass_through(location.read(temporary_name)):
-            pass
-        expected, stored = source_hasher.checksum(), stored_hasher.checksum()
-        if stored != expected:
-            raise Corrupt(
-                f"checksum mismatch: {location.address(temporary_name)} differs from the source snapshot "
-                f"({stored.size_bytes} bytes read back, {expected.size_bytes} written); check the backup storage"
-            )
+        checksum = _write_verified(location, chunks, temporary_name)
         location.rename(temporary_name, name)
-        is_published = True
-        return stored
-    finally:
-        if not is_published:
-            with suppress(DanubeRaftError):
-                location.delete(temporary_name)
+    except BaseException:
+        _try_delete(location, temporary_name)
+        raise
+    return checksum
+
+
+def _create_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
+    try:
+        return _write_verified(location, chunks, name)
+    except BaseException as error:
+        if not _undo_create(location, name) and isinstance(error, DanubeRaftError):
+            raise type(error)(f"{error.message}; an unverified {location.address(name)} may remain") from None
+        raise
+
+
+def _undo_create(location: S3Prefix, name: str) -> bool:
+    """Delete the object of a failed upload, but not an object of another writer. Returns whether it is gone."""
+    with suppress(DanubeRaftError):
+        if location.is_from_latest_write(name):
+            location.delete(name)
+        return name not in location.list_names()
+    return False
+
+
+def _replace_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
+    # Retention ignores this name, and `snapshot list` mentions it.
+    copy_name, previous = f"{name}.previous-{secrets.token_hex(4)}", _read_checksum(location, name)
+    try:
+        location.copy(name, copy_name)
+        _verify(location, copy_name, previous)
+    except BaseException:
+        _try_delete(location, copy_name)
+        raise
+    try:
+        checksum = _write_verified(location, chunks, name)
+    except BaseException as error:
+        if _undo_replace(location, name, copy_name, previous):
+            _try_delete(location, copy_name)
+        elif isinstance(error, DanubeRaftError):
+            raise type(error)(
+                f"{error.message}; the previous object is kept as {location.address(copy_name)}"
+            ) from None
+        raise
+    _try_delete(location, copy_name)
+    return checksum
+
+
+def _undo_replace(location: S3Prefix, name: str, copy_name: str, previous: FileChecksum) -> bool:
+    """Restore the object if a failed upload has replaced it. Returns whether it has its previous content."""
+    with suppress(DanubeRaftError):
+        if location.is_from_latest_write(name):
+            location.copy(copy_name, name)
+        return _read_checksum(location, name) == previous
+    return False
+
+
+def _write_verified(location: BackupDirectory | S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
+    hasher = _ChunkHasher()
+    location.write(name, hasher.pass_through(chunks))
+    _verify(location, name, hasher.checksum())
+    return hasher.checksum()
+
+
+def _verify(location: Location, name: str, expected: FileChecksum) -> None:
+    if (stored := _read_checksum(location, name)) != expected:
+        raise Corrupt(
+            f"checksum mismatch: {location.address(name)} differs from its source "
+            f"({stored.size_bytes} bytes read back, {expected.size_bytes} written); check the backup storage"
+        )
+
+
+def _read_checksum(location: Location, name: str) -> FileChecksum:
+    hasher = _ChunkHasher()
+    for _ in hasher.pass_through(location.read(name)):
+        pass
+    return hasher.checksum()
+
+
+def _try_delete(location: Location, name: str) -> None:
+    with suppress(DanubeRaftError):
+        location.delete(name)

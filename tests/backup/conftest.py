@@ -1,7 +1,8 @@
-"""One S3 server for the tests in this directory, and age keys."""
+"""One real S3 server for the tests in this directory, a mock of S3, and age keys."""
 
 import pytest
 from pyrage import x25519
+from s3_mock import S3Mock
 from s3_server import S3Server
 
 
@@ -17,6 +18,14 @@ def s3(shared_s3_server, monkeypatch):
     shared_s3_server.use(monkeypatch)
     yield shared_s3_server
     shared_s3_server.ensure_gateway()
+
+
+@pytest.fixture
+def mock_s3(monkeypatch):
+    """An empty mock of S3, which the `AWS_*` variables point to."""
+    with S3Mock() as server:
+        server.use(monkeypatch)
+        yield server
 
 
 @pytest.fixture

@@ -92,6 +92,14 @@ def test_save_encrypts_to_file_and_directory(run, endpoints, key_files, tmp_path
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
 
 
+def test_save_replaces_no_other_file(run, endpoints, tmp_path):
+    (tmp_path / "a.snap.tmp").write_text("foreign")
+    files = [json.loads(run("snapshot", "save", tmp_path, *endpoints, "-o", "json"))["file"] for _ in range(2)]
+    run("snapshot", "save", tmp_path / "a.snap", *endpoints)
+    assert sorted(tmp_path.iterdir()) == [tmp_path / "a.snap", tmp_path / "a.snap.tmp", *map(Path, files)]
+    assert (tmp_path / "a.snap.tmp").read_text() == "foreign"
+
+
 def test_save_checks_target_before_contacting_a_node(s3, run, endpoints):
     assert "NoSuchBucket" in run("snapshot", "save", "s3://missing/a", *endpoints, code=1)
     assert "not encrypted" in run("snapshot", "save", f"s3://{BUCKET}/named/a.age", *endpoints, code=2)

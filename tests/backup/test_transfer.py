@@ -1,4 +1,4 @@
-"""A backup gets its name only after it is verified, in a directory and in a real S3 server that fails."""
+"""A backup is verified before it is reported, in a directory and in a real S3 server that fails."""
 
 import random
 import ssl
@@ -15,6 +15,7 @@ from saved_snapshots import save_snapshot
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name, find_backups, find_expired_names
 from danube_raft.backup.encryption import read_recipients
+from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.s3 import S3Failed, S3Prefix, describe_failure, parse_url
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.errors import Corrupt, InvalidArgument
@@ -42,10 +43,12 @@ def list_names(location):
     return sorted(file.name for file in location.list_files())
 
 
-@pytest.mark.parametrize("max_copy_bytes", [1 << 30, 0])
-def test_stored_backup_has_final_name_and_same_content(location, monkeypatch, max_copy_bytes):
-    monkeypatch.setattr(s3_module, "MAX_SERVER_COPY_BYTES", max_copy_bytes)
+@pytest.mark.parametrize("has_previous", [False, True])
+def test_stored_backup_has_final_name_and_same_content(location, has_previous):
+    if has_previous:
+        location.write(NAME, CHUNKS[:6])
     checksum = store_verified(location, CHUNKS, NAME, TEMPORARY_NAME)
+    assert location.list_names() == [NAME]
     assert [file[:2] for file in location.list_files()] == [(NAME, checksum.size_bytes)]
     assert b"".join(location.read(NAME)) == b"".join(CHUNKS)
 
@@ -61,14 +64,25 @@ def test_truncated_or_altered_upload_keeps_previous_file(location, monkeypatch, 
     assert b"".join(location.read(NAME)) == b"old"
 
 
-def test_truncated_copy_does_not_remain_as_a_backup(s3, monkeypatch):
-    monkeypatch.setattr(s3_module, "MAX_SERVER_COPY_BYTES", 0)
-    location = S3Prefix(f"s3://{BUCKET}/short-copy")
+def test_truncated_upload_does_not_remain_as_a_backup(s3, monkeypatch):
+    location = S3Prefix(f"s3://{BUCKET}/short-upload")
     write = location.write
-    monkeypatch.setattr(location, "write", lambda name, chunks: write(name, [b"ne"] if name == NAME else chunks))
-    with pytest.raises(S3Failed, match="has 2 bytes instead of 3"):
+    monkeypatch.setattr(location, "write", lambda name, chunks: (list(chunks), write(name, [b"ne"])))
+    with pytest.raises(Corrupt, match="2 bytes read back, 3 written"):
         store_verified(location, [b"new"], NAME, TEMPORARY_NAME)
-    assert s3.names("short-copy") == []
+    assert s3.names("short-upload") == []
+
+
+def test_real_server_with_foreign_keys_lists_and_deletes(s3):
+    for key in ("/notes.txt", "bell%07", "a%2Bb%20c", "folder/", "danube-raft-%01"):
+        assert "<Error>" not in s3.request("PUT", f"/foreign/{key}")
+    location = S3Prefix(f"s3://{BUCKET}/foreign")
+    foreign_names = set(location.list_names())
+    assert {"bell\a", "a+b c", "folder/"} < foreign_names
+    for name in (NAME, backup_name(7, 1)):
+        store_verified(location, [b"new"], name, TEMPORARY_NAME)
+    delete_expired_files(location, 7, name, 1)
+    assert set(location.list_names()) == foreign_names | {name}
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
@@ -179,21 +193,27 @@ def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
         def do_GET(self):
             self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: 19\r\n\r\n<ListBucketResult/>")
 
+        def do_HEAD(self):
+            self.send_error(404)
+
     issue(tmp_path, "ca", is_ca=True)
     issue(tmp_path, "s3", "ca")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "s3.pem", tmp_path / "s3-key.pem")
     with HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=lambda: [server.handle_request() for _ in range(2)], daemon=True).start()
+        threading.Thread(target=lambda: [server.handle_request() for _ in range(4)], daemon=True).start()
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
-        with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
+        with pytest.raises(S3Failed, match="certificate verify failed"):
             S3Prefix(f"s3://{BUCKET}").list_files()
+        with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
+            S3Prefix(f"s3://{BUCKET}").has_file(NAME)
         issue(tmp_path, "other-ca", is_ca=True)
         certificates = [(tmp_path / f"{name}.pem").read_text() for name in ("other-ca", "ca")]
         (tmp_path / "bundle.pem").write_text("".join(certificates))
         monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "bundle.pem"))
         assert S3Prefix(f"s3://{BUCKET}").list_files() == []
+        assert not S3Prefix(f"s3://{BUCKET}").has_file(NAME)
 
 
 def test_endpoint_with_password_is_rejected_unquoted(s3, monkeypatch):

@@ -18,9 +18,10 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, find_expired_names, unfinished_name
+from danube_raft.backup.catalog import BackupFile, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey, read_recipients
 from danube_raft.backup.location import ProgressCallback
+from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
@@ -55,9 +56,7 @@ class BackupTasks:
         return name, self._location.address(name), *checksum
 
     def apply_retention(self, cluster_id: int, new_name: str, keep_count: int) -> None:
-        for name in find_expired_names(self._location.list_files(), time.time(), cluster_id, new_name, keep_count):
-            self._location.delete(name)
-            self._on_progress()
+        delete_expired_files(self._location, cluster_id, new_name, keep_count, self._on_progress)
 
 
 def _send_line(text: str = "") -> None:
