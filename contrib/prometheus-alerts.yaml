@@ -175,7 +175,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The scheduled backups of {{ $labels.instance }} have been failing for 10 minutes"
+          summary: "The scheduled backups of {{ $labels.instance }} or their retention have been failing for 10 minutes"
           description: Run `danube-raft doctor`, which shows the cause.
 
       - alert: DanubeRaftBackupIsOld

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from danube_raft.wire.status import RETENTION_ERROR_PREFIX
+
 from ..output import format_bytes, format_duration
 from .finding import NOTE, WARNING, Finding, findings_or_ok
 from .survey import Survey
@@ -19,7 +21,15 @@ def check_backups(survey: Survey) -> list[Finding]:
             latest_backups.append(
                 (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
             )
-        if diagnostics["backup_error"]:
+        if diagnostics["backup_error"].startswith(RETENTION_ERROR_PREFIX):
+            findings.append(
+                Finding(
+                    WARNING,
+                    f"{node.name} {diagnostics['backup_error']}",
+                    "check that the node may delete files in backup_dir, which grows until a retry succeeds",
+                )
+            )
+        elif diagnostics["backup_error"]:
             last_success = (
                 f"the last successful backup is {format_duration(age_ms)} old"
                 if diagnostics["backup_at_ms"]

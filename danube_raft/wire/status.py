@@ -375,6 +375,10 @@ class ConsensusDiagnostics(TypedDict, total=False):
     """Rows of age in ms, node ID and entry index, for members whose log belongs to another history."""
 
 
+RETENTION_ERROR_PREFIX = "cannot delete old backups: "
+"""The start of a `backup_error` if the backup was written, but its retention failed."""
+
+
 class BackupStatus(TypedDict, total=False):
     """The state of scheduled backups; empty if they are disabled."""
 
@@ -385,11 +389,11 @@ class BackupStatus(TypedDict, total=False):
     backup_bytes: int
     """Size of the latest backup in bytes; 0 if there is none."""
     backups_failed: int
-    """Number of scheduled backups that have failed since the node started."""
+    """Number of times that a scheduled backup or its retention has failed since the node started."""
     backups_future_dated: int
     """Number of this cluster's backups that are dated in the future, according to the node's clock."""
     backup_error: str
-    """Why the last backup failed; empty if it succeeded."""
+    """Why the last backup or its retention failed; empty if both succeeded."""
 
 
 class JobFailures(TypedDict, total=False):

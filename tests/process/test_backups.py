@@ -12,6 +12,7 @@ from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
 from real_node import PROCESSES, WAIT_S, RealNode, until
+from s3_mock import BUCKET, S3Mock
 
 from danube_raft.backup.catalog import backup_name, find_backups
 from danube_raft.backup.location import BackupDirectory
@@ -93,6 +94,29 @@ def test_unusable_backup_dir_is_reported_until_fixed(tmp_path):
         assert values["backup_bytes"] in [path.stat().st_size for path in directory.glob("*.snap")]
         assert values["backup_age_seconds"] < WAIT_S
         assert values["backup_interval_seconds"] == 2
+
+
+def test_failed_retention_and_corrupt_leftover_are_reported(tmp_path, monkeypatch):
+    (port,), faults = free_ports(1), {"delete": "no_effect", "complete_upload": "corrupt"}
+    settings = {"backup_dir": f"s3://{BUCKET}", "backup_ms": 1_000, "backup_keep": 1, "progress_ms": 100}
+    with S3Mock() as server:
+        server.use(monkeypatch)
+        server.choose_fault = faults.get
+        with RealNode(tmp_path / "data", health_listen=f"127.0.0.1:{port}", **settings) as node:
+            doctor = "doctor", "--endpoints", node.endpoint
+            until(lambda: scrape_metrics(port)["backups_failed_total"] >= 2, "a backup to fail twice")
+            assert server.objects
+            assert scrape_metrics(port)["backup_bytes"] == 0
+
+            del faults["complete_upload"]
+            until(lambda: node.count_in_log("cannot delete old backups: .* still exists"), "retention to fail")
+            failure_count = scrape_metrics(port)["backups_failed_total"]
+            assert "cannot delete old backups" in node.run(*doctor).stdout
+            until(lambda: scrape_metrics(port)["backups_failed_total"] > failure_count, "retention to fail again")
+
+            faults.clear()
+            until(lambda: len(server.objects) == 1, "retention to succeed")
+            until(lambda: "the latest backup is" in node.run(*doctor).stdout, "doctor to report no failure")
 
 
 def test_future_dated_backup_is_reported_and_postpones_nothing(tmp_path):

@@ -4,9 +4,12 @@
   therefore survives restarts, and nodes that share a location share the work.
 - A node takes at most one backup per `backup_ms` of its monotonic clock, whatever the wall clocks of the nodes say.
 - Only the node that holds the lease `BACKUP_LEASE_ID` takes a backup. If the store cannot grant the lease, because it
-  is full or at feature level 1, a node takes its backup without the lease.
+  is full, overloaded or at feature level 1, a node takes its backup without the lease. The members then start in
+  different seconds, so that none replaces the backup of another.
 - A backup contains every write that was acknowledged before the backup started.
-- Old backups are deleted only after the new backup has been verified.
+- Old backups are deleted only after the new backup has been verified. A failed retention is reported and retried
+  like a failed backup.
+- An object that a failed backup of this node has left in S3 does not count as a backup.
 - The thread is a client of its own node, and only the child process accesses `backup_dir`. A location that hangs or
   fails therefore does not affect the node.
 """
@@ -24,7 +27,7 @@ from typing import Any, Unpack
 from danube_raft import errors
 from danube_raft.backup.catalog import BackupFile
 from danube_raft.config import Config
-from danube_raft.node.handler import KV
+from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
@@ -37,7 +40,7 @@ from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
-from danube_raft.wire.status import BackupStatus
+from danube_raft.wire.status import RETENTION_ERROR_PREFIX, BackupStatus
 
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
@@ -68,6 +71,10 @@ class BackupScheduler:
         self._worker = BackupWorker(config)
         self._earliest_backup_at = 0.0
         """The monotonic time before which this node takes no further backup."""
+        self._unverified_start_times: set[int] = set()
+        """The times in the names of this node's failed backups that may exist."""
+        self._pending_retention_name = ""
+        """The new backup for which retention has yet to succeed; empty if there is none."""
         self._client = LoopbackClient(config.client_listen_endpoint)
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
@@ -101,21 +108,34 @@ class BackupScheduler:
         try:
             if not (delay_s := self._seconds_until_due()):
                 with self._hold_lease():
+                    started_at = time.time()
                     # Another node may have just taken the backup.
                     if not (delay_s := self._seconds_until_due()):
-                        self._take_backup()
+                        self._take_backup(started_at)
         except errors.LeaseExists:
             return min(LEASE_RETRY_DELAY_S, self._interval_s / 4)
         except errors.DanubeRaftError as error:
-            self._worker.close()
             log.warning("backup failed: %s", error.message)
-            self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
-            return min(RETRY_DELAY_S, self._interval_s / 4)
+            return self._record_failure(error.message)
+        try:
+            self._apply_pending_retention()
+        except errors.DanubeRaftError as error:
+            log.warning("%s%s", RETENTION_ERROR_PREFIX, error.message)
+            return self._record_failure(RETENTION_ERROR_PREFIX + error.message)
+        self._update_status(backup_error="")
         return min(delay_s, MAX_CHECK_INTERVAL_S)
+
+    def _record_failure(self, message: str) -> float:
+        """Report a failure in the status and the metrics. Returns the delay in seconds until the retry."""
+        self._worker.close()
+        self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=message)
+        return min(RETRY_DELAY_S, self._interval_s / 4)
 
     def _seconds_until_due(self) -> float:
         """List the backups, and return the time until the next backup is due; 0 if it is due."""
         backups = [BackupFile(*row) for row in self._call_worker("list_backups")]
+        self._unverified_start_times &= {backup.started_at for backup in backups}
+        backups = [backup for backup in backups if backup.started_at not in self._unverified_start_times]
         latest = backups[-1] if backups and not backups[-1].is_future_dated else None
         latest_backup_at = latest.started_at if latest else 0.0
         self._update_status(
@@ -123,12 +143,7 @@ class BackupScheduler:
             backup_bytes=latest.size_bytes if latest else 0,
             backups_future_dated=sum(backup.is_future_dated for backup in backups),
         )
-        delay_s = max(
-            0.0, latest_backup_at + self._interval_s - time.time(), self._earliest_backup_at - time.monotonic()
-        )
-        if delay_s:
-            self._update_status(backup_error="")
-        return delay_s
+        return max(0.0, latest_backup_at + self._interval_s - time.time(), self._earliest_backup_at - time.monotonic())
 
     # ---------------------------------------------------------------- the node
 
@@ -149,9 +164,11 @@ class BackupScheduler:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
         if self._request(StatusOp()).status["feature_level"] > 1:
-            with suppress(errors.NoSpace):
+            with suppress(errors.NoSpace, errors.Overloaded):
                 self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
                 self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000
+        if self._renew_lease_at is None:
+            self._wait_for_own_second()
         try:
             yield
         finally:
@@ -160,6 +177,14 @@ class BackupScheduler:
                 # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
                     self._request(LeaseRevokeOp(lease=BACKUP_LEASE_ID))
+
+    def _wait_for_own_second(self) -> None:
+        """Wait for a second in which no other member starts a backup. The members take turns in the order of IDs."""
+        own_id = self._view.identity.node_id
+        node_ids = sorted({own_id, *(member["node_id"] for member in self._view.report(CONSENSUS).get("members", ()))})
+        while int(time.time()) % len(node_ids) != node_ids.index(own_id):
+            if self._closing.wait(POLL_INTERVAL_S):
+                raise _ShutdownRequested
 
     def _keep_lease_alive(self, has_progress: bool = True) -> None:
         """Renew the lease when due, and raise _ShutdownRequested on shutdown.
@@ -200,13 +225,15 @@ class BackupScheduler:
     def _call_worker(self, method: str, *arguments: object) -> Any:
         return self._worker.call(method, self._view.identity.cluster_id, *arguments, on_poll=self._keep_lease_alive)
 
-    def _take_backup(self) -> None:
-        started_at, started_at_monotonic = time.time(), time.monotonic()
+    def _take_backup(self, started_at: float) -> None:
+        started_at_monotonic = time.monotonic() - max(0.0, time.time() - started_at)
         meta = self._take_snapshot()
         snapshot_path = Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name
+        self._unverified_start_times.add(int(started_at))
         name, address, size_bytes, sha256 = self._call_worker(
             "store_backup", self._view.identity.node_id, started_at, str(snapshot_path), meta.sha256.hex()
         )
+        self._unverified_start_times.remove(int(started_at))
         # The time in a name is rounded down, so the next backup can be due up to a second early.
         self._earliest_backup_at = started_at_monotonic + self._interval_s - started_at % 1
         log.info(
@@ -214,9 +241,12 @@ class BackupScheduler:
             address, size_bytes, time.monotonic() - started_at_monotonic, sha256,
             extra={"fields": {"file": address, "index": meta.index, "size_bytes": size_bytes, "file_sha256": sha256}},
         )  # fmt: skip
-        self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=size_bytes, backup_error="")
-        try:
-            self._call_worker("apply_retention", name, self._config.backup_keep)
-        except errors.DanubeRaftError as error:
-            self._worker.close()
-            log.warning("cannot delete old backups: %s", error.message)
+        self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=size_bytes)
+        self._pending_retention_name = name
+
+    def _apply_pending_retention(self) -> None:
+        if self._pending_retention_name:
+            # An unverified object must not displace a verified backup.
+            keep_count = self._config.backup_keep + len(self._unverified_start_times)
+            self._call_worker("apply_retention", self._pending_retention_name, keep_count)
+            self._pending_retention_name = ""

@@ -102,7 +102,7 @@ COUNTERS = {
     },
     SUPERVISOR: {
         "backups_failed": (
-            "Number of scheduled backups that failed on this node. Failed backups are retried automatically."
+            "Number of times that a scheduled backup or its retention failed on this node. Both are retried."
         ),
         "log_lines_dropped": "Number of log lines that were dropped because standard error did not accept them.",
     },

@@ -1,0 +1,41 @@
+"""The scheduler without the backup lease. The node, the worker process and the clock are fakes."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from danube_raft.config import Config
+from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.node.supervisor import backups
+from danube_raft.wire.lease_operations import LeaseGrantOp
+
+
+@pytest.mark.parametrize("error_type", [NoSpace, Overloaded])
+def test_members_without_lease_start_in_different_seconds(monkeypatch, error_type):
+    start_times, members = [], [{"node_id": node_id} for node_id in (30, 10, 20)]
+    clock = SimpleNamespace(time=lambda: clock.now, monotonic=lambda: clock.now)
+    monkeypatch.setattr(backups, "time", clock)
+    monkeypatch.setattr(backups, "LoopbackClient", lambda _: None)
+
+    class Scheduler(backups.BackupScheduler):
+        def _run(self):
+            pass
+
+        def _request(self, op):
+            if isinstance(op, LeaseGrantOp):
+                raise error_type
+            return SimpleNamespace(status={"feature_level": 4})
+
+        def _call_worker(self, *_):
+            return []
+
+        def _take_backup(self, started_at):
+            start_times.append(int(started_at))
+
+    for member in members:
+        clock.now, identity = 9_000_000.5, SimpleNamespace(node_id=member["node_id"])
+        view = SimpleNamespace(backup={}, identity=identity, report=lambda _: {"members": members})
+        scheduler = Scheduler(Config(backup_dir="."), view)
+        scheduler._closing = SimpleNamespace(wait=lambda delay_s: setattr(clock, "now", clock.now + delay_s))
+        scheduler._back_up_if_due()
+    assert start_times == [9_000_002, 9_000_000, 9_000_001]
