@@ -28,6 +28,9 @@ from danube_raft.errors import Corrupt, DanubeRaftError
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SHA_BYTES
 
+_ABORT_ERRORS = (DanubeRaftError, KeyboardInterrupt, SystemExit)
+"""An unfinished backup is undone after a failure, after Ctrl-C, and when the process exits."""
+
 
 class FileChecksum(NamedTuple):
     """The size of a stored file, and its SHA-256 as `sha256sum` prints it."""
@@ -104,7 +107,7 @@ def store_verified(
     try:
         checksum = _write_verified(location, chunks, temporary_name)
         location.rename(temporary_name, name)
-    except BaseException:
+    except _ABORT_ERRORS:
         _try_delete(location, temporary_name)
         raise
     return checksum
@@ -113,7 +116,7 @@ def store_verified(
 def _create_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
     try:
         return _write_verified(location, chunks, name)
-    except BaseException as error:
+    except _ABORT_ERRORS as error:
         if not _undo_create(location, name) and isinstance(error, DanubeRaftError):
             raise type(error)(f"{error.message}; an unverified {location.address(name)} may remain") from None
         raise
@@ -134,12 +137,12 @@ def _replace_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> F
     try:
         location.copy(name, copy_name)
         _verify(location, copy_name, previous)
-    except BaseException:
+    except _ABORT_ERRORS:
         _try_delete(location, copy_name)
         raise
     try:
         checksum = _write_verified(location, chunks, name)
-    except BaseException as error:
+    except _ABORT_ERRORS as error:
         if _undo_replace(location, name, copy_name, previous):
             _try_delete(location, copy_name)
         elif isinstance(error, DanubeRaftError):
