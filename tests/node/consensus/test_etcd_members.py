@@ -8,6 +8,7 @@ from etcd_member_cluster import EtcdMemberCluster, peer_url
 from danube_raft.kv import limits
 from danube_raft.node.consensus import discovery
 from danube_raft.node.consensus.etcd_member_requests import RESERVATIONS_MAX, WAITING_FOR_CATCH_UP_MESSAGE
+from danube_raft.node.consensus.etcd_members import list_members
 from danube_raft.wire.cluster_operations import (
     INVALID_MEMBER_URLS,
     NOT_A_LEARNER,
@@ -105,6 +106,29 @@ def test_restarted_node_lists_members_without_a_quorum():
     cluster.advance(3_000)
     status = cluster.nodes[1].status()
     assert (status["leader_id"], list(status["etcd_members"])) == (0, list(cluster.members().values()))
+
+
+def test_table_arrives_in_a_snapshot_and_survives_a_restart():
+    cluster = EtcdMemberCluster(snapshot_log_bytes=100, snapshot_tail_entries=0, snapshot_backoff_max_ms=10)
+    leader = cluster.until(cluster.newest_leader)
+    follower = next(node for node in cluster.running_nodes() if node is not leader)
+    cluster.partitioned.add(follower.node_id)
+    assert add(cluster, 4, learner=True) == ""
+    assert cluster.change("update", leader.node_id, (peer_url(leader.node_id), peer_url(9))) == ""
+    table_index, members = max(cluster.configurations), list_members(cluster.configuration)
+    assert follower.status()["etcd_members"] != members
+
+    def has_purged_the_table():
+        assert cluster.call(leader, "put", "/a", b"x" * 1_000)[0] == 0
+        return leader.status()["purged_index"] > table_index
+
+    cluster.until(has_purged_the_table)
+    cluster.partitioned.clear()
+    cluster.until(lambda: follower.machine.applied_index > table_index)
+    assert follower.status()["etcd_members"] == members
+    cluster.partitioned.add(follower.node_id)
+    follower.power_loss()
+    assert follower.status()["etcd_members"] == members
 
 
 def test_older_release_does_not_join_a_cluster_with_a_table(monkeypatch, caplog):
