@@ -14,6 +14,7 @@ from pathlib import Path
 from danube_raft.config.addresses import local_socket_path
 from danube_raft.errors import InvalidArgument, NoConnection, PermissionDenied
 from danube_raft.net import UNIX_PREFIX, ipc_url
+from danube_raft.storage.data_dir import locate_store
 from danube_raft.storage.ownership import describe_wrong_owner
 
 
@@ -42,7 +43,7 @@ def find_local_endpoint(data_dir: str) -> str:
 def _missing_socket_error(data_dir: Path) -> InvalidArgument | NoConnection:
     if not data_dir.is_dir():
         return InvalidArgument(f"--data-dir {data_dir}: no such directory")
-    lock_path = data_dir / "lock"
+    lock_path = locate_store(data_dir) / "lock"
     if not lock_path.is_file():
         return InvalidArgument(f"--data-dir {data_dir}: no danube-raft node has run in this directory")
     with suppress(ValueError, TypeError, KeyError):

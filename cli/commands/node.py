@@ -192,10 +192,11 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
     import secrets
 
     from danube_raft.offline.recover import create_cluster, read_data_dir
+    from danube_raft.storage.data_dir import locate_store
     from danube_raft.storage.ownership import ROOT_UID
     from danube_raft.storage.recovered_dir import RecoveredDir
 
-    directory = RecoveredDir(config.data_dir)
+    directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
     try:
         if not is_already_recovered:

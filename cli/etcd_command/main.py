@@ -1,8 +1,8 @@
 """The entry point of `danube-raft-etcd`. It behaves the same under any name, such as a link called `etcd`.
 
 As in etcd, the exit code is 2 for a malformed flag and 1 for an invalid configuration. Once the node starts, the exit
-codes and the reactions to signals are those of `danube-raft node start`, except that a removed member exits with 0 like
-etcd, because `Restart=on-failure` would otherwise restart it forever.
+codes and the reactions to signals are those of `danube-raft node start`, except that a member that is removed while it
+serves exits with 0 like etcd, so that `Restart=on-failure` leaves it stopped. A start that never serves is a failure.
 """
 
 from __future__ import annotations
@@ -67,9 +67,11 @@ def _run(arguments: Sequence[str]) -> int:
     for warning in options.warnings:
         log.warning("%s", warning)
     from danube_raft.node.start import run
+    from danube_raft.node.supervisor.view import NodeView
 
-    exit_code = run(config, partial(name_flags_in_error, options))
-    return 0 if exit_code == RemovedFromCluster.exit_code else exit_code
+    view = NodeView()
+    exit_code = run(config, partial(name_flags_in_error, options), view)
+    return 0 if exit_code == RemovedFromCluster.exit_code and view.has_served else exit_code
 
 
 def read_options(arguments: Sequence[str]) -> EtcdOptions:

@@ -72,9 +72,7 @@ def _is_new_member(raw_data_dir: Any) -> bool:
         data_dir = ConvertedDir(parse_setting("data_dir", "str", raw_data_dir))
     except ValueError as error:
         raise ConfigInvalid(f"data_dir = {raw_data_dir!r}: {error}") from None
-    if data_dir.has_empty_member_dir():
-        return True
-    return data_dir.etcd_member_dir() is None and (data_dir.is_new() or not data_dir.has_store())
+    return data_dir.is_new_member()
 
 
 def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:

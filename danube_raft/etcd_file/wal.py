@@ -62,7 +62,7 @@ def load_crc32c() -> Callable[[int, bytes], int]:
 def list_segments(wal_dir: Path) -> list[WalSegment]:
     """The segments in order; none if the directory is missing. Raises OSError."""
     try:
-        matches = [_SEGMENT_NAME.fullmatch(path.name) for path in wal_dir.iterdir()]
+        matches = [_SEGMENT_NAME.fullmatch(path.name) for path in wal_dir.iterdir() if not path.is_dir()]
     except FileNotFoundError:
         return []
     return sorted(WalSegment(int(match[1], 16), int(match[2], 16), wal_dir / match[0]) for match in matches if match)

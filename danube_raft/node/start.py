@@ -9,8 +9,9 @@
    through the bootstrap phase (`bootstrap/handler.py`).
 4. The supervisor starts the three core processes, and restarts them when one fails.
 
-With `convert_etcd_data`, a node that finds etcd's data first runs steps 1 to 3 in a staging directory
-(`bootstrap/conversion/`), and every node keeps etcd from starting on its store (`storage/etcd_fence.py`).
+With `convert_etcd_data`, the store is in etcd's directory `member`, where etcd can no longer start
+(`storage/converted_dir.py`). A node that finds etcd's data there first runs steps 1 to 3 in a staging directory
+(`bootstrap/conversion/`).
 
 Every step can be interrupted at any point; the next start repeats it.
 """
@@ -61,7 +62,7 @@ from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.converted_dir import ConvertedDir
-from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
+from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir, locate_store
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
@@ -79,7 +80,7 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
 
     If `inheritable` is true, child processes inherit the lock.
     """
-    data_dir = DataDir(config.data_dir)
+    data_dir = DataDir(locate_store(config.data_dir))
     etcd_member_dir = data_dir.etcd_member_dir()
     # These checks precede the lock, so that nothing is created in etcd's directory.
     ConvertedDir(config.data_dir).check_can_serve()
@@ -125,7 +126,7 @@ def provide_cluster_keys(
     Without key delivery, they are `known_keys`. With it, the node waits for them and then delivers them to others.
     """
     if not config.has_key_delivery:
-        if not known_keys and has_delivered_keys(data_dir.path):
+        if not known_keys and has_delivered_keys(Path(config.data_dir)):
             log.warning(
                 "this node ran with peer certificates, but raft_cert_file is not set: it cannot communicate with "
                 "nodes that still use them. Set raft_cert_file again, or restart all nodes without it and delete "
@@ -186,13 +187,31 @@ def ensure_cluster(
     return True
 
 
-def _convert_etcd_data(
+def _prepare_member_dir(
     config: Config, stop_descriptors: tuple[int, ...], known_keys: tuple[ClusterKey, ...], systemd: Systemd
 ) -> bool:
-    """Convert etcd's data, if the data directory has any. False if the node was stopped first. Raises Fatal."""
+    """Move, convert or create the store in `member`. False if the node was stopped first. Raises Fatal."""
     data_dir = ConvertedDir(config.data_dir)
-    if not data_dir.needs_conversion():
+    if config.expect_data and data_dir.is_new_member():
+        DataDir(locate_store(config.data_dir)).check_has_data()
+    data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
+    try:
+        data_dir.migrate_store()
+        if data_dir.needs_conversion():
+            return _convert_etcd_data(config, data_dir, stop_descriptors, known_keys, systemd)
+        data_dir.create_store_dir()
         return True
+    finally:
+        data_dir.release()
+
+
+def _convert_etcd_data(
+    config: Config,
+    data_dir: ConvertedDir,
+    stop_descriptors: tuple[int, ...],
+    known_keys: tuple[ClusterKey, ...],
+    systemd: Systemd,
+) -> bool:
     # Imported lazily, because the supervisor would otherwise keep the state machine's modules in memory.
     from danube_raft.node.bootstrap.conversion.phase import StartContext, convert_data_dir  # noqa: PLC0415
 
@@ -205,13 +224,7 @@ def _convert_etcd_data(
     systemd.notify_status("converting etcd's data")
     with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
         context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
-        data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
-        try:
-            data_dir.remove_empty_member_dir()
-            # Another process may have completed the conversion before this one had the lock.
-            return not data_dir.needs_conversion() or convert_data_dir(config, data_dir, context)
-        finally:
-            data_dir.release()
+        return convert_data_dir(config, data_dir, context)
 
 
 def _check_port_is_free(setting_name: str, address: str) -> None:
@@ -244,10 +257,10 @@ def _check_ports_are_free(config: Config) -> None:
         _check_port_is_free("client_listen", config.client_listen)
 
 
-def serve(config: Config, application_pipe: int | None = None) -> int:
+def serve(config: Config, application_pipe: int | None = None, view: NodeView | None = None) -> int:
     """Run a node until it is stopped, with this process as its supervisor. Raises Fatal when the node cannot run.
 
-    `application_pipe` closes when the embedding application stops the node or exits.
+    `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     """
     original_umask = os.umask(0o077)
     log_relay = relay_standard_streams(logs.format_drop_warning)
@@ -268,7 +281,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
     check_backup_settings(config)
     cluster_keys = read_cluster_keys(config)
     probe_process = ProbeProcess(config)
-    if config.convert_etcd_data and not _convert_etcd_data(config, stop_descriptors, cluster_keys, systemd):
+    if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, cluster_keys, systemd):
         return stop_request.exit_code
     with locked_data_dir(config, inheritable=True) as data_dir:
         identity = data_dir.read_identity()
@@ -277,7 +290,7 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         _log_open_ports(config)
         _check_ports_are_free(config)
         os.chdir(config.data_dir)
-        view = NodeView()
+        view = view or NodeView()
         view.log_relay = log_relay
         systemd.notify_status("waiting for its seed nodes")
         with (
@@ -288,8 +301,8 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
         ):
             if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
                 probe_process.stop()
-                if config.convert_etcd_data:
-                    ConvertedDir(data_dir.path).fence_store()
+                if data_dir.path != Path(config.data_dir):
+                    ConvertedDir(config.data_dir).fence_store()
                 with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
                     Supervisor(
                         config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd
@@ -297,13 +310,13 @@ def serve(config: Config, application_pipe: int | None = None) -> int:
             return stop_request.exit_code
 
 
-def run(config: Config, annotate_error: Callable[[str], str] = str) -> int:
+def run(config: Config, annotate_error: Callable[[str], str] = str, view: NodeView | None = None) -> int:
     """`serve` for the command line. Prints an error as one line on standard error and returns the exit code.
 
     `annotate_error` may add to the error's message where the settings that it mentions came from.
     """
     try:
-        return serve(config)
+        return serve(config, view=view)
     except errors.Fatal as error:
         print(f"error: {annotate_error(error.message)}", file=sys.stderr)  # noqa: T201 -- why the node exited
         return error.exit_code

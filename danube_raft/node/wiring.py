@@ -12,7 +12,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import zmq
@@ -34,7 +33,7 @@ from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Aut
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, etcd_address
 from danube_raft.node.transport.loop import Endpoint
-from danube_raft.storage.data_dir import SNAPSHOTS_DIR
+from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.wire.local import ProgressReport
 
 if TYPE_CHECKING:
@@ -132,7 +131,7 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     from danube_raft.storage.log_store import RocksLogStore  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
-    data_dir, cluster_id = Path(boot.config.data_dir), boot.identity.cluster_id
+    data_dir, cluster_id = locate_store(boot.config.data_dir), boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", report_progress)
     mark_file = durable_mark.MarkFile(data_dir / durable_mark.FILE_NAME)
     snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
@@ -157,10 +156,10 @@ def _build_kv_server(
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
-    snapshot_dir = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
+    snapshot_dir = SnapshotDir(locate_store(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
     background_job_factory: forked_job.StartJob = forked_job.ForkedJob if runs_in_own_process else forked_job.SlicedJob
-    auth_marker = AuthMarker(Path(boot.config.data_dir))
+    auth_marker = AuthMarker(locate_store(boot.config.data_dir))
     return KvServer(
         boot, counters, snapshot_files, background_job_factory, time.perf_counter_ns, THIS_HOST, auth_marker
     )

@@ -23,7 +23,7 @@ from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.state_time import StateTime, derive_state_time
-from danube_raft.storage import snapshot_file
+from danube_raft.storage import etcd_fence, snapshot_file
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.codec import Malformed
@@ -83,6 +83,11 @@ def load_native_or_etcd_snapshot(
     """
     with convert_os_errors(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
         file_head = file.read(FILE_HEAD_BYTES)
+        if file_head.startswith(etcd_fence.TEXT_START):
+            raise Corrupt(
+                "it is a copy of member/snap/db from a danube-raft node, which holds no data; take a backup with "
+                "`etcdctl snapshot save`"
+            )
         if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
             machine, cluster_id, size, sha256, unsupported_reasons, warnings, unsupported_keys = read_etcd_file(
                 file.fileno(), on_progress, import_quota_bytes

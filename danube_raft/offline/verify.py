@@ -20,7 +20,7 @@ from typing import NamedTuple
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, Fatal, NewerFormat
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.storage import durable_mark
-from danube_raft.storage.data_dir import SNAPSHOTS_DIR
+from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.files import convert_os_errors, exists, is_directory
 from danube_raft.storage.inspection import InspectedDir, InspectedLog
@@ -75,7 +75,7 @@ def verify_data_dir(path: Path, on_progress: Callable[[], None] = lambda: None) 
 
     Raises ConfigInvalid, DataDirInUse, DiskFailed or Corrupt if the directory cannot be read at all.
     """
-    data_dir = InspectedDir(path)
+    data_dir = InspectedDir(locate_store(path))
     data_dir.acquire_read_only()
     try:
         return _Verifier(data_dir, on_progress).run()

@@ -1,14 +1,17 @@
-"""The steps that turn a data directory of etcd into the data directory of a node.
+"""A data directory of etcd's kind, in which `member` holds all data of the member, and the steps that convert it.
 
-    converting/         a data directory of its own, in which the node bootstraps its cluster
-    converting/store/   the converted state, on the node that converts
-    converted/          the same files after the node has joined the cluster, while they are being moved into place
-    replaced.ID/        an outdated store, which the cluster with that ID has replaced
+    lock, run/, cluster.key     what a node can recreate or receive again
+    member/                     a directory, a link or a mount point; it is never renamed
+        snap/, wal/             the fence (`etcd_fence.py`), and etcd's files
+        danube-raft/            the store: the files of `data_dir.py`
+        danube-raft.N/          an outdated store, which a later conversion has replaced
+        converting/             the future store, in which the node bootstraps its cluster
+        converting/store/       the converted state, on the node that converts
 
-1. While `member` is a directory, etcd can run on it. Every start therefore discards `converting/` and has a new node
-   ID, so that nothing that the node has reported or agreed to survives a run of etcd.
-2. The node fences etcd (`etcd_fence.py`) before it saves an agreement. From then on, a start resumes `converting/`.
-3. Joining the cluster is the commit point. A start after it completes the move.
+1. Without the fence, etcd can run. Every start therefore discards `converting/` and has a new node ID, so that nothing
+   that the node has reported or agreed to survives a run of etcd.
+2. The node fences etcd before it saves an agreement. From then on, a start resumes `converting/`.
+3. Joining the cluster is the commit point. A start after it completes the fence and renames `converting/`.
 
 Until step 3, `roll_back` restores the directory, unless the node is bound by an agreement with another node.
 """
@@ -16,37 +19,33 @@ Until step 3, `roll_back` restores the directory, unless the node is bound by an
 from __future__ import annotations
 
 import os
-import shutil
-import stat
+import shlex
 from pathlib import Path
 
+from danube_raft.config.addresses import RUN_DIR
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage import cluster_key_file, etcd_fence
-from danube_raft.storage.data_dir import STATE_FILES, DataDir
-from danube_raft.storage.etcd_fence import KEPT_MEMBER, MARKER, MEMBER, has_fence
-from danube_raft.storage.files import DISK, exists, file_type, is_directory, sync_directory
+from danube_raft.storage import cluster_key_file, etcd_fence, store_migration
+from danube_raft.storage.data_dir import FENCED_MARKER, MEMBER_DIR, MEMBER_STORE_DIR, DataDir
+from danube_raft.storage.etcd_fence import has_etcd_data, has_fence
+from danube_raft.storage.files import DISK, exists, is_directory, move_aside, remove_tree, sync_directory
+from danube_raft.storage.store_migration import FENCE_TEXT_FILE, STAGING_DIR
 from danube_raft.wire.entry import FoundingRecord
-
-STAGING_DIR, COMMITTED_DIR, STORE_DIR = "converting", "converted", "store"
 
 
 class StagingDir(DataDir):
     """The directory `converting/`. Saving an agreement in it fences etcd first."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir / STAGING_DIR)
-        self.store_path = self.path / STORE_DIR
+    def __init__(self, member_dir: Path) -> None:
+        super().__init__(member_dir / STAGING_DIR)
+        self.store_path = self.path / "store"
         self.converted_revision = 0
         """The revision that the text of the fence states."""
 
     def save_founding_record(self, founding_record: FoundingRecord) -> None:
         """Fence etcd, then save the founding record. Durable on return."""
-        data_dir = self.path.parent
         with self._convert_errors("keep etcd from starting"):
-            if not has_fence(data_dir):
-                etcd_fence.free_kept_name(data_dir)
-                DISK.write_atomically(self.path / MARKER)
-            etcd_fence.fence_etcd_data(data_dir, self.converted_revision)
+            DISK.write_atomically(self.path / FENCE_TEXT_FILE, (0, etcd_fence.format_text(self.converted_revision)))
+            etcd_fence.fence_wal(self.path.parent)
         super().save_founding_record(founding_record)
 
     def discard_founding_record(self) -> None:
@@ -67,180 +66,161 @@ class StagingDir(DataDir):
             return False
         return identity.cluster_id != 0 or founding_record.initialiser != identity.node_id
 
+    def take_or_discard_store(self) -> None:
+        """Keep the converted state if the cluster is this node's plan. Otherwise it is from an abandoned plan."""
+        identity, founding_record = self.read_identity(), self.read_founding_record()
+        assert identity is not None
+        assert founding_record is not None
+        if is_directory(self.store_path) and founding_record.initialiser == identity.node_id:
+            for name in sorted(DISK.list_names(self.store_path)):
+                DISK.rename(self.store_path / name, self.path / name)
+                sync_directory(self.store_path)
+        remove_tree(self.store_path)
+
 
 class ConvertedDir(DataDir):
-    """A data directory to convert. If `needs_conversion`, call `acquire_for_conversion` first, and `release` last."""
+    """The data directory of a node with `convert_etcd_data`. Call `acquire_for_conversion` first, `release` last."""
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
-        self.staging_dir = StagingDir(self.path)
+        self.member_dir = self.path / MEMBER_DIR
+        self.store = DataDir(self.member_dir / MEMBER_STORE_DIR)
+        self.staging_dir = StagingDir(self.member_dir)
         self._has_created_lock_file = False
+
+    def is_new_member(self) -> bool:
+        """Whether neither etcd nor a node has served from the directory. Needs no lock."""
+        with self._convert_errors("open it"):
+            has_data = self.has_log() or self.store.has_log() or store_migration.has_old_fence(self.path)
+            return not (has_data or has_fence(self.member_dir) or has_etcd_data(self.member_dir))
 
     def needs_conversion(self) -> bool:
         """Whether the directory holds etcd's current data or an interrupted conversion. Needs no lock."""
         with self._convert_errors("open it"):
-            return is_directory(self.path / MEMBER) or self._is_interrupted()
-
-    def has_empty_member_dir(self) -> bool:
-        """Whether `member` has no file, so that etcd would start as a new member, and there is no store. Needs no lock.
-
-        Provisioning tools create such a directory, and `rm -r member/*` leaves it.
-        """
-        return self.is_new() and _list_empty_tree(self.path / MEMBER) is not None
-
-    def remove_empty_member_dir(self) -> None:
-        """Remove `member` if `has_empty_member_dir`, because the fence needs its name. Never deletes a file."""
-        with self._convert_errors(f"remove the empty directory {MEMBER}"):
-            if self.is_new() and (directories := _list_empty_tree(self.path / MEMBER)):
-                for directory in directories:
-                    directory.rmdir()
-                sync_directory(self.path)
+            return has_etcd_data(self.member_dir) or self._is_interrupted()
 
     def check_can_serve(self) -> None:
-        """Raise ConfigInvalid if a node that does not convert would serve outdated data or none. Needs no lock."""
+        """Raise ConfigInvalid if the store may be outdated, incomplete or missing. Needs no lock."""
         with self._convert_errors("open it"):
-            if self._is_interrupted():
+            is_unreadable = is_directory(self.member_dir) and not os.access(self.member_dir, os.X_OK)
+            if is_unreadable and not exists(self.path / FENCED_MARKER):
+                return  # `etcd_member_dir` reports it
+            if self._is_interrupted() or store_migration.is_interrupted(self.path):
                 raise ConfigInvalid(
                     f"the conversion of etcd's data in {self.path} is incomplete: start the node with convert_etcd_data"
                 )
-            if not (self.is_new() and is_directory(self.path / MEMBER)):
-                etcd_fence.check_store_is_current(self.path, is_new=self.is_new())
+            store_migration.check_old_layout(self)
+            if self.is_new():
+                self._check_member_dir()
 
     def _is_interrupted(self) -> bool:
-        if exists(self.staging_dir.path / MARKER):
-            return has_fence(self.path) or etcd_fence.is_between_renames(self.path)
-        return has_fence(self.path) and is_directory(self.path / COMMITTED_DIR)
+        return is_directory(self.staging_dir.path) and has_fence(self.member_dir)
 
-    def fence_store(self) -> None:
-        """Keep etcd from starting on a store that the caller has locked. Raises ConfigInvalid or DiskFailed."""
-        with self._convert_errors("keep etcd from starting"):
-            if not exists(self.path / MEMBER):
-                # Behind the new fence, the next start would resume a conversion that the operator has abandoned.
-                self._discard_staging_dirs()
-        etcd_fence.fence_store(self.path)
-
-    @property
-    def member_dir(self) -> Path:
-        """The current path of etcd's directory."""
-        with self._convert_errors("open it"):
-            return self.path / (KEPT_MEMBER if has_fence(self.path) else MEMBER)
+    def _check_member_dir(self) -> None:
+        member = shlex.quote(str(self.member_dir))
+        wipe_remedy = f"For a node that joins a cluster, or for an empty store, run `rm -r {member}/*`"
+        if has_fence(self.member_dir):
+            if not any(exists(self.store.path / name) for name in ("format.json", "identity.json", "log")):
+                raise ConfigInvalid(
+                    f"the store {self.store.path} is missing, and the files beside it do not hold its data: restore "
+                    f"all of {self.member_dir}. {wipe_remedy}"
+                )
+            etcd_fence.check_has_no_database(self.member_dir)
+        elif has_etcd_data(self.member_dir):
+            if is_directory(self.store.path):
+                raise ConfigInvalid(
+                    f"the store in {self.path} is outdated, because the directory was returned to etcd: start the node "
+                    "with convert_etcd_data to convert etcd's current data"
+                )
+        elif self.store.has_log():
+            raise ConfigInvalid(
+                f"the store in {self.path} may be outdated, because snap/ and wal/, which kept etcd from running in "
+                f"{self.member_dir}, were deleted. If etcd has not run since, run "
+                f"`mkdir -p {member}/{etcd_fence.WAL_FENCE}`. {wipe_remedy}"
+            )
 
     def acquire_for_conversion(self, wait_ms: int) -> None:
         """Lock the directory. `wait_ms` is as in `acquire`. Raises ConfigInvalid, DataDirInUse or DiskFailed."""
-        with self._convert_errors("open it"):
-            if os.path.ismount(self.path / MEMBER):
-                raise ConfigInvalid(
-                    f"cannot convert etcd's data, because {self.path / MEMBER} is a mount point and cannot be renamed: "
-                    f"move its content into a subdirectory {MEMBER}, and mount the volume at {self.path}"
-                )
+        with self._convert_errors("create or open it"):
+            DISK.make_directory(self.path)
             is_lock_file_new = not exists(self.path / "lock")
-            descriptor = self._open_lock_file()
+            descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         with self._locked(descriptor, wait_ms):
             self._has_created_lock_file = is_lock_file_new or self.is_new()
             self._write_lock_holder(0)
 
-    def open_staging_dir(self) -> bool:
-        """Create or resume the staging directory. Returns False if only `install` remains to be done.
+    def migrate_store(self) -> None:
+        """Move a store that is outside `member` into it. Raises ConfigInvalid or DiskFailed."""
+        with self._convert_errors(f"move the store into {MEMBER_DIR}"):
+            store_migration.migrate(self)
 
-        Raises ConfigInvalid if the directory also holds a store that may be newer than etcd's data.
-        """
+    def create_store_dir(self) -> None:
+        """Create the directory of the store for a new member. Raises ConfigInvalid or DiskFailed."""
+        self.check_can_serve()
+        with self._convert_errors(f"create {MEMBER_DIR}/{MEMBER_STORE_DIR}"):
+            # Behind the new fence, the next start would resume a conversion that the operator has abandoned.
+            remove_tree(self.staging_dir.path)
+            if is_directory(self.store.path):
+                return
+            if (etcd_member_dir := self.etcd_member_dir()) not in (None, self.member_dir):
+                raise self.etcd_data_error(etcd_member_dir)
+            if is_directory(self.path / RUN_DIR):
+                # The member was wiped, and may now join a cluster that has another key.
+                move_aside(self.path / cluster_key_file.FILE_NAME)
+            DISK.make_directory(self.member_dir)
+            DISK.make_directory(self.store.path)
+
+    def fence_store(self) -> None:
+        """Keep etcd from starting beside a store that the caller has locked. Raises ConfigInvalid or DiskFailed."""
+        with self._convert_errors("keep etcd from starting"):
+            etcd_fence.complete_fence(self.member_dir, etcd_fence.format_text())
+
+    def open_staging_dir(self) -> bool:
+        """Create or resume the staging directory. Returns False if only `install` remains to be done."""
         with self._convert_errors("prepare the conversion"):
-            if not has_fence(self.path):
-                etcd_fence.remove_fence(self.path)
-                if not exists(self.path / MARKER) and self.has_store():
-                    raise ConfigInvalid(
-                        f"data_dir = {str(self.path)!r} holds both a store and the data of etcd, and either may be the "
-                        f"current one. To keep the store, move {MEMBER} out of the directory. To convert etcd's data, "
-                        f"move everything else out"
-                    )
-                self._discard_staging_dirs()
-            elif is_directory(self.path / COMMITTED_DIR):
-                return False
+            if not has_fence(self.member_dir):
+                remove_tree(self.staging_dir.path)
         self.staging_dir.acquire()
         return not self.staging_dir.has_joined()
 
     def roll_back(self) -> bool:
         """Return the directory to etcd. Returns False if the fence must stay."""
         with self._convert_errors("return it to etcd"):
-            if has_fence(self.path) and (not self.staging_dir.is_locked or self.staging_dir.is_bound()):
+            if has_fence(self.member_dir) and (not self.staging_dir.is_locked or self.staging_dir.is_bound()):
                 return False
             self.staging_dir.release()
-            etcd_fence.remove_fence(self.path)
-            self._discard_staging_dirs()
+            etcd_fence.unfence_wal(self.member_dir)
+            remove_tree(self.staging_dir.path)
             if self._has_created_lock_file:
                 (self.path / "lock").unlink(missing_ok=True)
         return True
 
     def install(self) -> None:
-        """Move the files of the committed conversion into place. Safe to rerun after a crash at any point."""
-        committed_dir = self.path / COMMITTED_DIR
+        """Make the committed conversion the store. Safe to rerun after a crash at any point."""
         with self._convert_errors("move the converted files into place"):
-            assert has_fence(self.path), "a node joins only behind the fence"
-            if not is_directory(committed_dir):
-                self._take_or_discard_store()
-                self._move_old_store()
-                DISK.rename(self.staging_dir.path, committed_dir)
-            (committed_dir / "lock").unlink(missing_ok=True)
-            # The marker comes first, so that no part of the store is ever without it.
-            _move_files(committed_dir, first_name=MARKER)
+            assert has_fence(self.member_dir), "a node joins only behind the fence"
+            self.staging_dir.take_or_discard_store()
+            self._install_cluster_key()
+            if exists(text_path := self.staging_dir.path / FENCE_TEXT_FILE):
+                etcd_fence.keep_database(self.member_dir)
+                etcd_fence.complete_fence(self.member_dir, text_path.read_bytes())
+                text_path.unlink()
+                sync_directory(self.staging_dir.path)
+            # An outdated store is kept, because an operator may have returned to etcd by mistake.
+            move_aside(self.store.path)
+            DISK.rename(self.staging_dir.path, self.store.path)
+
+    def _install_cluster_key(self) -> None:
+        """Copy the key instead of renaming it, because `member` may be on another file system."""
+        source, target = self.staging_dir.path / cluster_key_file.FILE_NAME, self.path / cluster_key_file.FILE_NAME
+        if exists(source):
+            if not exists(target) or target.read_bytes() != source.read_bytes():
+                move_aside(target)
+                DISK.write_atomically(target, (0, source.read_bytes()))
+            source.unlink()
+            sync_directory(source.parent)
 
     def release(self) -> None:
         """Release the locks. Idempotent."""
         self.staging_dir.release()
         super().release()
-
-    def _take_or_discard_store(self) -> None:
-        """Keep the converted state if the cluster is this node's plan. Otherwise it is from an abandoned plan."""
-        staging_dir = self.staging_dir
-        identity, founding_record = staging_dir.read_identity(), staging_dir.read_founding_record()
-        assert identity is not None
-        assert founding_record is not None
-        if not is_directory(staging_dir.store_path):
-            return
-        if founding_record.initialiser == identity.node_id:
-            _move_files(staging_dir.store_path)
-        else:
-            shutil.rmtree(staging_dir.store_path)
-            sync_directory(staging_dir.path)
-
-    def _move_old_store(self) -> None:
-        """Keep an outdated store permanently, because an operator may have returned to etcd by mistake."""
-        identity = self.staging_dir.read_identity()
-        assert identity is not None
-        names = {*STATE_FILES, cluster_key_file.FILE_NAME, *DISK.list_names(self.staging_dir.path)} - {MARKER, "lock"}
-        replaced_dir = self.path / f"replaced.{identity.cluster_id}"
-        for name in sorted(names.intersection(DISK.list_names(self.path))):
-            DISK.make_directory(replaced_dir)
-            DISK.rename(self.path / name, replaced_dir / name)
-            sync_directory(self.path)
-
-    def _discard_staging_dirs(self) -> None:
-        for path in (self.staging_dir.path, self.path / COMMITTED_DIR):
-            if file_type(path, follow_symlinks=False) == stat.S_IFDIR:
-                shutil.rmtree(path)
-        sync_directory(self.path)
-
-
-def _list_empty_tree(path: Path) -> list[Path] | None:
-    """Return the directories of a tree, children first. None if it has a file or a link, or is unreadable."""
-    try:
-        if file_type(path, follow_symlinks=False) != stat.S_IFDIR:
-            return None
-        children = list(path.iterdir())
-    except OSError:
-        return None
-    directories = []
-    for child in children:
-        if (subtree := _list_empty_tree(child)) is None:
-            return None
-        directories += subtree
-    return [*directories, path]
-
-
-def _move_files(directory: Path, first_name: str = "") -> None:
-    """Move all files of `directory` into its parent, and delete it. Durable on return."""
-    for name in sorted(DISK.list_names(directory), key=lambda name: (name != first_name, name)):
-        DISK.rename(directory / name, directory.parent / name)
-        sync_directory(directory)
-    directory.rmdir()
-    sync_directory(directory.parent)

@@ -13,7 +13,8 @@
     snapshots/      snapshots of the state machine (`snapshot_store.py`)
     recovered/      exists while `node recover` is incomplete (`recovered_dir.py`); prevents a node from starting
     set-aside/      files that the node no longer uses (`set_aside.py`)
-    member, fenced  keep etcd from starting here (`etcd_fence.py`); `converted_dir.py` lists the files of a conversion
+
+With `convert_etcd_data`, these files except `cluster.key` are in `member/danube-raft/` (`converted_dir.py`).
 
 Reading a corrupt file raises Corrupt, as does a missing file if the other files show that it once existed. In that
 case, or if the log has lost data, the directory gets a new node ID (`assign_new_id`). Under the old ID the node could
@@ -39,8 +40,8 @@ from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
 from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
-from danube_raft.storage.etcd_fence import MARKER
-from danube_raft.storage.files import DISK, exists, make_private
+from danube_raft.storage.etcd_fence import DATABASE as ETCD_DATABASE
+from danube_raft.storage.files import DISK, convert_os_errors, exists, is_directory, make_private
 from danube_raft.storage.locked_dir import LockedDir
 from danube_raft.storage.ownership import is_system_or_home_dir
 from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
@@ -63,8 +64,10 @@ RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR = "recovered", "recovered.tmp"
 """Subdirectories that exist while `danube-raft node recover` is in progress."""
 SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
-ETCD_DATABASE = "snap/db"
-"""The database file of etcd, relative to its directory `member`."""
+MEMBER_DIR, MEMBER_STORE_DIR = "member", "danube-raft"
+"""etcd's directory for the data of a member, and its subdirectory for the store."""
+FENCED_MARKER, COLLECTED_DIR = "fenced", "converted"
+"""Both exist while a store is being moved into `member` (`store_migration.py`)."""
 STATE_FILES = frozenset(
     name + suffix
     for name in (
@@ -80,18 +83,18 @@ STATE_FILES = frozenset(
     for suffix in ("", ".tmp")
 )
 """The files that hold a node's persistent state. A directory without them is treated as new."""
-_KNOWN_DATA_DIR_ENTRIES = STATE_FILES | {
-    "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR,
-    cluster_key_file.FILE_NAME, f"{cluster_key_file.FILE_NAME}.tmp",
-    SET_ASIDE, TEMP_DIR_NAME,
+STORE_FILES = STATE_FILES | {
+    "format.json", "format.json.tmp", "ballast", RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR, SET_ASIDE, TEMP_DIR_NAME,
+}  # fmt: skip
+"""The files that belong to a store, and move with it."""
+_KNOWN_DATA_DIR_ENTRIES = STORE_FILES | {
+    "lock", "run", "lost+found", cluster_key_file.FILE_NAME, f"{cluster_key_file.FILE_NAME}.tmp",
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""
 _FILES_IDENTIFYING_DATA_DIR = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)
-) | {MARKER}
-"""Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's.
-
-While a conversion replaces an outdated store, only the marker of the fence remains."""
+)
+"""Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
 _FORMAT_FILE_REMEDY = (
     "restore the file from a copy, or move everything out of the directory and restart the node, which then "
     "joins its cluster as a new member"
@@ -124,10 +127,23 @@ def _list_previous_ids(old_identity: SavedIdentity, configuration: Configuration
     return tuple(previous_ids)
 
 
+def locate_store(data_dir: str | Path) -> Path:
+    """Return the directory that holds the store of `data_dir`, which is `data_dir` itself without `member`.
+
+    Raises DiskFailed.
+    """
+    path = Path(data_dir, MEMBER_DIR, MEMBER_STORE_DIR)
+    # etcd makes `member` private, and often runs as another user. `DataDir.etcd_member_dir` reports that.
+    with convert_os_errors(path, "open"), suppress(PermissionError):
+        if is_directory(path):
+            return path
+    return Path(data_dir)
+
+
 def _is_etcd_dir(path: Path) -> bool:
     """Whether `path` is a data directory of etcd. An unreadable directory counts if it has a default name of etcd."""
     try:
-        return exists(path / "member" / ETCD_DATABASE)
+        return exists(path / MEMBER_DIR / ETCD_DATABASE)
     except OSError as error:
         return isinstance(error, PermissionError) and (path.name == "default" or path.suffix == ".etcd")
 
@@ -172,7 +188,7 @@ class DataDir(LockedDir):
         with self._convert_errors("open it"):
             if exists(self.path / ETCD_DATABASE):
                 return self.path
-            member_dir = self.path / "member"
+            member_dir = self.path / MEMBER_DIR
             try:
                 if exists(member_dir / "snap") or exists(member_dir / "wal"):
                     return member_dir
@@ -180,7 +196,7 @@ class DataDir(LockedDir):
                 # etcd makes the directory private, and often runs as another user.
                 return member_dir
         with suppress(OSError):
-            return next((child / "member" for child in sorted(self.path.iterdir()) if _is_etcd_dir(child)), None)
+            return next((child / MEMBER_DIR for child in sorted(self.path.iterdir()) if _is_etcd_dir(child)), None)
         return None
 
     def etcd_data_error(self, member_dir: Path) -> ConfigInvalid:
@@ -411,6 +427,8 @@ class DataDir(LockedDir):
     def _check_format(self) -> None:
         if any(exists(self.path / name) for name in (RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)):
             raise Corrupt(f"`danube-raft node recover` was interrupted in {self.path}: run it again")
+        if exists(self.path / FENCED_MARKER) and exists(self.path / COLLECTED_DIR):
+            raise ConfigInvalid(f"the store in {self.path} is partly moved: start the node with convert_etcd_data")
         try:
             fields = self._read_json("format.json")
         except Corrupt as error:

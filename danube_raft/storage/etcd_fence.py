@@ -1,139 +1,109 @@
-"""The fence: a regular file `member` in the data directory, because of which etcd exits instead of starting there.
+"""The fence: two entries of etcd's directory `member`, each of which makes etcd exit instead of starting there.
 
-    member          a directory: etcd's data is current. A regular file, the fence: the node's store is current
-    member.etcd/    etcd's directory, unchanged, while the fence has its name
-    fenced          records that the store was created or served behind a fence
+    wal/ffffffffffffffff-0000000000000000.wal/   a directory. etcd takes it for its newest WAL segment, and fails on it
+    snap/db                                      a text file. etcd and its tools fail to open it as a database
+    snap/db.etcd                                 etcd's database, unchanged. Its other files keep their names
 
-The fence and etcd's directory exchange their names atomically, so etcd finds either its data or the fence. A file
-system that cannot do that needs two renames, between which the fence is named `member.tmp` (`is_between_renames`).
+The first entry is the fence of a conversion: one atomic step creates or removes it, and etcd's files stay readable. The
+second precedes the first write to the store, so that a copy of `snap/db` never passes for a backup.
 
-If the fence of a store is gone, etcd may have accepted writes since, so that store is never served again
-(`check_store_is_current`).
+While either entry exists, etcd has not run, and a start restores the other. If both are gone, etcd may have accepted
+writes since, so the store is not served again.
 
-`converted_dir.py` has the steps of a conversion.
+Every function takes the directory `member`, is durable on return, and raises OSError.
 """
 
 from __future__ import annotations
 
-import ctypes
-import errno
-import itertools
-import os
-import shlex
 import stat
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.files import DISK, convert_os_errors, exists, file_type, is_directory, sync_directory
+from danube_raft.storage.files import DISK, exists, file_type, is_directory, move_aside, sync_directory
 
-MEMBER = "member"
-KEPT_MEMBER = "member.etcd"
-MARKER = "fenced"
+DATABASE = "snap/db"
+KEPT_DATABASE = "snap/db.etcd"
+WAL_FENCE = "wal/ffffffffffffffff-0000000000000000.wal"
+TEXT_START = b"danube-raft runs here"
+"""The start of the text in `snap/db`."""
 
-_TEMP_FENCE = f"{MEMBER}.tmp"
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
-_NO_EXCHANGE_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
 _TEXT = """\
-This directory holds the data of danube-raft, which runs in the place of etcd.
-This file keeps etcd from starting here, because it would serve outdated data or none.
+danube-raft runs here in the place of etcd. This file is no database and no backup.
+It keeps etcd from starting, because etcd would serve outdated data or none.
 {conversion}\
-Do not delete this file: neither danube-raft nor etcd would then serve your data.
+To back up the data, run `etcdctl snapshot save`.
 To return to etcd, follow docs/guides/etcd-data.md in the documentation of danube-raft.
 """
-_CONVERSION_TEXT = f"The data of etcd was converted at revision {{}}. Its files are unchanged in {KEPT_MEMBER}.\n"
-_LATE_JOIN_TEXT = (
-    f"This node joined after the conversion, whose revision it does not know. {KEPT_MEMBER} is unchanged.\n"
-)
 
 
-def has_fence(data_dir: Path) -> bool:
-    """Whether the fence is in place. Raises OSError."""
-    return file_type(data_dir / MEMBER) == stat.S_IFREG
+def format_text(revision: int | None = None) -> bytes:
+    """The text of `snap/db`. `revision` is that of the conversion, 0 if it is unknown, and None if there was none."""
+    if revision is None:
+        conversion = ""
+    elif revision:
+        conversion = f"The data of etcd was converted at revision {revision}.\n"
+    else:
+        conversion = "This node joined after the conversion, whose revision it does not know.\n"
+    return _TEXT.format(conversion=conversion).encode()
 
 
-def is_between_renames(data_dir: Path) -> bool:
-    """Whether an interrupted fencing or rollback has left no `member` at all. Raises OSError."""
-    return not exists(data_dir / MEMBER) and exists(data_dir / _TEMP_FENCE) and is_directory(data_dir / KEPT_MEMBER)
+def has_fence(member_dir: Path) -> bool:
+    """Whether etcd would exit."""
+    return is_directory(member_dir / WAL_FENCE) or _has_text(member_dir)
 
 
-def fence_store(data_dir: Path) -> None:
-    """Fence a store whose directory holds no data of etcd. Idempotent, and durable on return. Raises DiskFailed."""
-    with convert_os_errors(data_dir / MEMBER, "create"):
-        if not exists(data_dir / MEMBER):
-            DISK.write_atomically(data_dir / MEMBER, (0, _TEXT.format(conversion="").encode()))
-        if has_fence(data_dir) and not exists(data_dir / MARKER):
-            DISK.write_atomically(data_dir / MARKER)
+def has_etcd_data(member_dir: Path) -> bool:
+    """Whether etcd has files in the directory and can run on them."""
+    directories = (member_dir / "snap", member_dir / "wal")
+    return not has_fence(member_dir) and any(is_directory(path) and DISK.list_names(path) for path in directories)
 
 
-def free_kept_name(data_dir: Path) -> None:
-    """Append a number to the name of a directory that an earlier conversion has kept. Raises OSError."""
-    if is_directory(data_dir / KEPT_MEMBER):
-        paths = (data_dir / f"{KEPT_MEMBER}.{number}" for number in itertools.count(1))
-        DISK.rename(data_dir / KEPT_MEMBER, next(path for path in paths if not os.path.lexists(path)))
+def fence_wal(member_dir: Path) -> None:
+    """Keep etcd from starting, and leave its files readable. Idempotent."""
+    if not has_fence(member_dir):
+        # The way back to etcd gives this name's file to etcd, so it must not be that of an earlier conversion.
+        move_aside(member_dir / KEPT_DATABASE)
+    for path in (member_dir, member_dir / "wal", member_dir / WAL_FENCE):
+        DISK.make_directory(path)
 
 
-def fence_etcd_data(data_dir: Path, revision: int) -> None:
-    """Put the fence in the place of etcd's directory, or update its text. Durable on return. Raises OSError.
-
-    `revision` is the revision of the conversion, or 0 if it is unknown.
-    """
-    text = _TEXT.format(conversion=_CONVERSION_TEXT.format(revision) if revision else _LATE_JOIN_TEXT).encode()
-    if has_fence(data_dir):
-        DISK.write_atomically(data_dir / MEMBER, (0, text))
-        return
-    DISK.write_atomically(data_dir / KEPT_MEMBER, (0, text))
-    if not _exchange_names(data_dir):
-        DISK.rename(data_dir / KEPT_MEMBER, data_dir / _TEMP_FENCE)
-        DISK.rename(data_dir / MEMBER, data_dir / KEPT_MEMBER)
-        DISK.rename(data_dir / _TEMP_FENCE, data_dir / MEMBER)
+def unfence_wal(member_dir: Path) -> None:
+    """Undo `fence_wal`. Idempotent."""
+    if is_directory(member_dir / WAL_FENCE):
+        (member_dir / WAL_FENCE).rmdir()
+        sync_directory(member_dir / "wal")
 
 
-def remove_fence(data_dir: Path) -> None:
-    """Give etcd's directory its name back, and delete what an interrupted fencing has left. Raises OSError."""
-    if has_fence(data_dir) and not _exchange_names(data_dir):
-        DISK.rename(data_dir / MEMBER, data_dir / _TEMP_FENCE)
-    if is_between_renames(data_dir):
-        DISK.rename(data_dir / KEPT_MEMBER, data_dir / MEMBER)
-    for name in (KEPT_MEMBER, f"{KEPT_MEMBER}.tmp", _TEMP_FENCE):
-        if file_type(data_dir / name) == stat.S_IFREG:
-            (data_dir / name).unlink()
+def keep_database(member_dir: Path) -> None:
+    """Free the name of etcd's database, after `fence_wal`. Idempotent."""
+    if _has_database(member_dir) and not exists(member_dir / KEPT_DATABASE):
+        DISK.rename(member_dir / DATABASE, member_dir / KEPT_DATABASE)
 
 
-def _exchange_names(data_dir: Path) -> bool:
-    """Exchange `member` and `member.etcd` atomically and durably. False if the file system cannot, such as NFS."""
-    renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
-    if renameat2 is None:
-        return False
-    if renameat2(_AT_FDCWD, bytes(data_dir / MEMBER), _AT_FDCWD, bytes(data_dir / KEPT_MEMBER), _RENAME_EXCHANGE):
-        error_number = ctypes.get_errno()
-        if error_number in _NO_EXCHANGE_ERRNOS:
-            return False
-        raise OSError(error_number, os.strerror(error_number), str(data_dir / MEMBER))
-    sync_directory(data_dir)
-    return True
+def complete_fence(member_dir: Path, text: bytes) -> None:
+    """Create the entries that are missing. Raises ConfigInvalid instead of overwriting a database."""
+    check_has_no_database(member_dir)
+    fence_wal(member_dir)
+    if not _has_text(member_dir):
+        DISK.make_directory(member_dir / "snap")
+        DISK.write_atomically(member_dir / DATABASE, (0, text))
 
 
-def check_store_is_current(data_dir: Path, *, is_new: bool) -> None:
-    """Raise ConfigInvalid if etcd may have newer data than the store, or than the empty store that `is_new` implies.
-
-    Also raises OSError.
-    """
-    member, kept_member = shlex.quote(str(data_dir / MEMBER)), shlex.quote(str(data_dir / KEPT_MEMBER))
-    if is_new:
-        if is_directory(data_dir / KEPT_MEMBER):
-            raise ConfigInvalid(
-                f"data_dir = {str(data_dir)!r} holds no store, but it holds data of etcd in {KEPT_MEMBER}. If that "
-                f"data is current, run `rm -f {member} && mv {kept_member} {member}`. For a node that joins a cluster, "
-                "or for an empty store, move everything out of the directory"
-            )
-    elif exists(data_dir / MARKER) and not has_fence(data_dir):
-        if is_directory(data_dir / MEMBER):
-            raise ConfigInvalid(
-                f"the store in {data_dir} is outdated, because the directory was returned to etcd: start the node with "
-                "convert_etcd_data to convert etcd's current data"
-            )
+def check_has_no_database(member_dir: Path) -> None:
+    """Raise ConfigInvalid if etcd or an operator has put a database behind the fence."""
+    if _has_database(member_dir):
         raise ConfigInvalid(
-            f"the store in {data_dir} may be outdated, because the file {MEMBER}, which kept etcd from running there, "
-            f"was deleted. If etcd has not run since, run `touch {member}`. For a node that joins a cluster, or for an "
-            "empty store, move everything out of the directory"
+            f"{member_dir / DATABASE} was replaced, but the node does not read that file. To serve the node's data, "
+            "move the file away. To restore a snapshot or to return to etcd, follow docs/guides/etcd-data.md"
         )
+
+
+def _has_database(member_dir: Path) -> bool:
+    return exists(member_dir / DATABASE) and not _has_text(member_dir)
+
+
+def _has_text(member_dir: Path) -> bool:
+    if file_type(member_dir / DATABASE) != stat.S_IFREG:
+        return False
+    with (member_dir / DATABASE).open("rb") as file:
+        return file.read(len(TEXT_START)) == TEXT_START

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
+import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -160,6 +162,20 @@ class FileSystem:
 
 
 DISK = FileSystem()
+
+
+def move_aside(path: Path, stem: str = "") -> None:
+    """If `path` exists, rename it durably to the first free name `STEM.N`. `stem` is its own name by default."""
+    if os.path.lexists(path):
+        paths = (path.with_name(f"{stem or path.name}.{number}") for number in itertools.count(1))
+        DISK.rename(path, next(new_path for new_path in paths if not os.path.lexists(new_path)))
+
+
+def remove_tree(path: Path) -> None:
+    """Delete a directory durably, if it exists and is not a link."""
+    if file_type(path, follow_symlinks=False) == stat.S_IFDIR:
+        shutil.rmtree(path)
+        sync_directory(path.parent)
 
 
 def make_private(directory: Path) -> None:

@@ -26,7 +26,8 @@ member, and TLS flags apply only if a listen URL uses TLS."""  # noqa: E501 -- a
 EXIT_CODES = """\
 The exit code is 2 for a malformed flag and 1 for an invalid configuration, as in etcd. A running node has
 [its own exit codes](../guides/command-line.md#exit-codes), and exits with 0 after SIGTERM or SIGINT. Like etcd, it
-also exits with 0 once it has been removed from its cluster.
+also exits with 0 if it is removed from its cluster while it serves. A member that was removed before its start exits
+with 17.
 
 `--version` prints etcd's four lines, followed by a line that names danube-raft and its version. The first line is:"""
 EXPLANATIONS = {

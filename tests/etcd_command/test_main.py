@@ -71,14 +71,16 @@ def test_bad_flag_exits_with_etcds_code_and_creates_nothing(tmp_path, argument, 
     assert message in completed.stderr
 
 
-def test_removed_member_exits_with_0_like_etcd(tmp_path):
+@pytest.mark.parametrize(("has_served", "exit_code"), [(True, 0), (False, 17)])
+def test_removed_member_exits_with_0_only_if_it_has_served(tmp_path, has_served, exit_code):
     script = (
         "from danube_raft import errors; from danube_raft.node import start\n"
-        "def serve(config): raise errors.RemovedFromCluster('this node was removed')\n"
+        f"def serve(config, view): view.has_served = {has_served}; "
+        "raise errors.RemovedFromCluster('this node was removed')\n"
         "start.serve = serve; from danube_raft_cli.etcd_command.main import main; main()"
     )
     completed = run(tmp_path, *url_flags(*free_ports(2)), command=(sys.executable, "-c", script))
-    assert (completed.returncode, completed.stderr) == (0, "error: this node was removed\n")
+    assert (completed.returncode, completed.stderr) == (exit_code, "error: this node was removed\n")
 
 
 def test_busy_peer_port_error_names_the_flag(tmp_path):
@@ -107,4 +109,4 @@ def test_node_starts_on_empty_member_dir_like_etcd(tmp_path):
     (member / "snap").mkdir(parents=True)
     with running_node(tmp_path, *url_flags(client_port, peer_port)):
         until(lambda: read_quota(client_port), "the node to serve", START_S)
-    assert member.is_file()
+    assert (member / "snap" / "db").is_file()

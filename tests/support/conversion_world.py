@@ -6,7 +6,6 @@ in the assertions are those of the invariants in `danube_raft/node/bootstrap/con
 """
 
 import os
-import shutil
 from dataclasses import replace
 
 from bootstrap_world import STARTUP_MS, BootstrapWorld, CrashError, Host
@@ -21,7 +20,7 @@ from danube_raft.node.bootstrap.conversion.handler import ConversionBootstrap
 from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.handler import FromPeer
 from danube_raft.storage.converted_dir import ConvertedDir
-from danube_raft.storage.etcd_fence import has_fence
+from danube_raft.storage.etcd_fence import DATABASE, KEPT_DATABASE, WAL_FENCE, has_fence
 from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
 
@@ -84,7 +83,9 @@ class ConversionHost(Host):
         self.etcd_database = b""
         self.content = b"intact"
         """Stands for the keys in the database; None if they cannot be read."""
-        (path / "member").mkdir(parents=True)
+        self.member_dir = path / "member"
+        (self.member_dir / "snap").mkdir(parents=True)
+        (self.member_dir / "wal").mkdir()
 
     @property
     def data_dir(self):
@@ -92,14 +93,15 @@ class ConversionHost(Host):
 
     @property
     def is_fenced(self):
-        return has_fence(self.path)
+        return has_fence(self.member_dir)
 
     def read_report(self):
-        return MemberDirReport.unpack((ConvertedDir(self.path).member_dir / "db").read_bytes())
+        is_kept = (self.member_dir / KEPT_DATABASE).exists()
+        return MemberDirReport.unpack((self.member_dir / (KEPT_DATABASE if is_kept else DATABASE)).read_bytes())
 
     def write_report(self, report):
         self.etcd_database = report.pack()
-        (self.path / "member" / "db").write_bytes(self.etcd_database)
+        (self.member_dir / DATABASE).write_bytes(self.etcd_database)
 
     def start(self):
         assert not self.up
@@ -122,8 +124,9 @@ class ConversionHost(Host):
     def return_to_etcd(self):
         assert not self.up
         if self.is_fenced:
-            (self.path / "member").unlink()
-            shutil.move(self.path / "member.etcd", self.path / "member")
+            (self.member_dir / WAL_FENCE).rmdir()
+            if (self.member_dir / KEPT_DATABASE).exists():
+                (self.member_dir / KEPT_DATABASE).replace(self.member_dir / DATABASE)
         self.identity, self.initialised = None, False
 
     def handle_event(self, deliver):

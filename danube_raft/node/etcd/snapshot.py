@@ -33,7 +33,7 @@ from danube_raft.node.etcd.service import (
     NodeRequest,
     serve_coroutine,
 )
-from danube_raft.storage.data_dir import SNAPSHOTS_DIR
+from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.cluster_operations import LeadershipPollOp, SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
@@ -132,7 +132,7 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
                 if snapshot_row is not None:
                     snapshot = as_named_tuple(SnapshotRow, snapshot_row)
                     name = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0).name
-                    return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
+                    return locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR / name
                 await asyncio.sleep(POLL_INTERVAL_S)
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"

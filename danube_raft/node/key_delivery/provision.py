@@ -13,6 +13,7 @@ join delivers nothing until then, because the cluster may not have added its oth
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import check_can_start_empty
@@ -36,16 +37,16 @@ def start_key_delivery(
     `list_recipients` returns None until consensus has named the recipients. Raises Fatal.
     """
     _warn_about_weak_authentication(config)
-    identity = data_dir.read_identity()
+    directory, identity = Path(config.data_dir), data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
     if identity.cluster_id:
-        addresses = () if has_delivered_keys(data_dir.path) else _list_member_addresses(config, data_dir, identity)
+        addresses = () if has_delivered_keys(directory) else _list_member_addresses(config, data_dir, identity)
     else:
         check_can_start_empty(config)
         addresses = config.seed_nodes
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
     keys = await_cluster_keys(
-        config, data_dir.path, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait
+        config, directory, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait
     )
     if not keys:
         return None

@@ -21,7 +21,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from pathlib import Path
 from typing import Any, Unpack
 
 from danube_raft import errors
@@ -31,7 +30,7 @@ from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
-from danube_raft.storage.data_dir import SNAPSHOTS_DIR
+from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import client
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
@@ -228,7 +227,7 @@ class BackupScheduler:
     def _take_backup(self, started_at: float) -> None:
         started_at_monotonic = time.monotonic() - max(0.0, time.time() - started_at)
         meta = self._take_snapshot()
-        snapshot_path = Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name
+        snapshot_path = locate_store(self._config.data_dir) / SNAPSHOTS_DIR / meta.name
         self._unverified_start_times.add(int(started_at))
         name, address, size_bytes, sha256 = self._call_worker(
             "store_backup", self._view.identity.node_id, started_at, str(snapshot_path), meta.sha256.hex()

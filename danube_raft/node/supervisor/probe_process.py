@@ -10,7 +10,8 @@ from contextlib import suppress
 from danube_raft.config import Config
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.node.system.output import child_stderr_fd
-from danube_raft.storage.data_dir import DataDir
+from danube_raft.storage.converted_dir import ConvertedDir
+from danube_raft.storage.data_dir import DataDir, locate_store
 
 
 class ProbeProcess:
@@ -20,8 +21,8 @@ class ProbeProcess:
         self._process: subprocess.Popen[bytes] | None = None
         if not config.etcd_metrics_listen:
             return
-        data_dir = DataDir(config.data_dir)
-        if data_dir.has_log() or not (has_other_seeds(config) or data_dir.etcd_member_dir()):
+        has_log = DataDir(locate_store(config.data_dir)).has_log()
+        if not ConvertedDir(config.data_dir).needs_conversion() and (has_log or not has_other_seeds(config)):
             return
         # The node can start without this process, so a failure to spawn it is no error.
         with suppress(OSError):

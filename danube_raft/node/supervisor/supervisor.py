@@ -116,8 +116,6 @@ class Supervisor:
         """The process that ended this boot epoch, and the cause, as in `Restart`."""
         self._data_loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
-        self._first_ready_at = 0
-        """When the core processes first served; 0 if they never have."""
         self._has_printed_ready_line = self._has_notified_systemd_ready = False
         self._ready_at = 0
         self._next_progress_log_at = 0
@@ -203,13 +201,13 @@ class Supervisor:
             reason = error.message
         if reason is None:
             return None
-        has_served = bool(self._first_ready_at) if self._config.has_client_port else self._has_notified_systemd_ready
+        has_served = self._view.has_served if self._config.has_client_port else self._has_notified_systemd_ready
         return BootOutcome(reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served)
 
     def _start_core_processes(self) -> None:
         boot = next_boot(self._config, self._data_dir, self._cluster_keys, read_only=self._full_disk.read_only)
         identity = boot.identity
-        clear_run_dir(self._data_dir.path / RUN_DIR)
+        clear_run_dir(Path(self._config.data_dir, RUN_DIR))
         boot = boot._replace(socket_dir=choose_socket_dir(Path(RUN_DIR)))
         if not self._config.has_client_port and boot.socket_dir != RUN_DIR:
             redirect_local_socket(Path(RUN_DIR), boot.socket_dir)
@@ -401,7 +399,7 @@ class Supervisor:
 
     def _mark_ready(self, now: int) -> None:
         self._ready_at = now
-        self._first_ready_at = self._first_ready_at or now
+        self._view.has_served = True
         pids = {child.name: child.process.pid for child in self._children}
         text = " ".join(f"{name}={pid}" for name, pid in pids.items())
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
@@ -463,4 +461,4 @@ class Supervisor:
         self._children.clear()
         # The error that stopped the node is more important than a cleanup error. The next start clears the directory.
         with contextlib.suppress(errors.DiskFailed):
-            clear_run_dir(self._data_dir.path / RUN_DIR)
+            clear_run_dir(Path(self._config.data_dir, RUN_DIR))

@@ -89,6 +89,8 @@ class NodeView:
         self.etcd_unready_reason = ""
         """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.has_etcd_port = False
+        self.has_served = False
+        """Whether the core processes have been ready at any time since the node started."""
         self.restarts = 0
         """The number of restarts of the core processes and of the etcd process."""
         self.last_restart = Restart()

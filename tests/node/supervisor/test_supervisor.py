@@ -95,7 +95,7 @@ class RestartScenario:
 
     def _watch(self, supervisor):
         self._boot_count += 1
-        supervisor._first_ready_at, supervisor._error = 1, self.error if self._boot_count == 1 else None
+        supervisor._view.has_served, supervisor._error = True, self.error if self._boot_count == 1 else None
         return KILLED_REASON if self._boot_count == 1 else None
 
 

@@ -12,7 +12,7 @@ Invariants:
    removes its fence only while it is bound to no plan.
 5. *Replicated.* The first configuration has all voters, so the cluster commits nothing and confirms no read until a
    majority has installed the initialiser's snapshot.
-6. *Reversible.* No node fences etcd before the conversion has succeeded, and etcd's files are never written.
+6. *Reversible.* No node fences etcd before the conversion has succeeded, and etcd's files keep their content.
 7. *Compared.* The source converts its database only if no two members' databases differ in what both hold
    (`etcd_file/comparison.py`). Nodes of release 0.4.0 take no part in the comparison.
 

@@ -3,7 +3,7 @@
 The node locks etcd's database, inspects its files, and then obtains the cluster key and bootstraps in a staging
 directory, with etcd's members as its seeds. It ends in one of three ways:
 
-    joined              the staging directory becomes the node's data directory
+    joined              the staging directory becomes the node's store
     failed or stopped   the directory is as it was, and etcd starts on it
     bound               as before, but another node may complete the cluster, so the fence stays and the next start
                         resumes
@@ -135,12 +135,10 @@ def _bootstrap(
     config: Config, data_dir: ConvertedDir, report: MemberDirReport, keys: tuple[ClusterKey, ...], context: StartContext
 ) -> bool:
     staging_dir = data_dir.staging_dir
-
-    def find_database() -> Path:
-        return data_dir.member_dir / "snap" / report.database_name
+    database_path = data_dir.member_dir / "snap" / report.database_name
 
     def start_converter(task: ConversionTask) -> Converter:
-        task = task._replace(database_path=str(find_database()), store_path=str(staging_dir.store_path))
+        task = task._replace(database_path=str(database_path), store_path=str(staging_dir.store_path))
         return Converter(task._replace(quota_bytes=config.quota_bytes))
 
     def extend_start_timeout(database_bytes: int) -> None:
@@ -149,8 +147,8 @@ def _bootstrap(
     handler = ConversionBootstrap(
         config,
         staging_dir,
-        _create_offer(config, find_database(), report),
-        lambda revision_ranges: Hasher(find_database(), revision_ranges),
+        _create_offer(config, database_path, report),
+        lambda revision_ranges: Hasher(database_path, revision_ranges),
         start_converter,
         extend_start_timeout,
         secrets.randbelow,

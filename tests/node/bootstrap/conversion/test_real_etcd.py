@@ -11,14 +11,17 @@ from pathlib import Path
 
 import pytest
 from conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
+from converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_dir
 from peer_ca import PeerCa
 from real_etcd_versions import ETCD_VERSIONS, etcd_program
 from real_node import START_S, until
 
-GUIDE = Path(__file__).parents[4] / "docs" / "guides" / "etcd-data.md"
+GUIDES = Path(__file__).parents[4] / "docs" / "guides"
 NEWEST = ETCD_VERSIONS[-1]
-SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT = re.findall(
-    rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```", GUIDE.read_text(), re.DOTALL
+SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
+    rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
+    (GUIDES / "etcd-data.md").read_text() + (GUIDES / "upgrade.md").read_text(),
+    re.DOTALL,
 )
 
 pytestmark = pytest.mark.process
@@ -61,6 +64,30 @@ def write_and_stop(hosts, version=NEWEST):
     return states
 
 
+def check_fence(host, version):
+    """etcd exits on the fence and on each part of it, and its tools reject `snap/db`."""
+    member, database = host.data_dir / "member", host.data_dir / "member/snap/db"
+    files, scratch = hash_files(member), host.data_dir.with_name("scratch")
+    for arguments in (("status",), ("restore", "--data-dir", scratch, "--skip-hash-check")):
+        command = [etcd_program(version, "etcdutl"), "snapshot", *arguments, database]
+        assert subprocess.run(command, capture_output=True, timeout=START_S, check=False).returncode != 0
+    for hidden_path in (None, member / "wal", database):
+        if hidden_path:
+            hidden_path.rename(member / "hidden")
+        host.start(etcd_program(version))
+        assert host.process.wait(START_S) != 0
+        if hidden_path:
+            (member / "hidden").replace(hidden_path)
+        assert hash_files(member) == files
+
+
+def run_command(host, *arguments):
+    command = [sys.executable, "-m", "danube_raft_cli", *arguments, "--data-dir", host.data_dir]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
 def read_term(host):
     return int(host.call("kv/range", key=encode("key"))["header"]["raft_term"])
 
@@ -85,15 +112,41 @@ def test_single_member_converts_and_returns_to_etcd(tmp_path, version):
         assert host.call("auth/user/list")["users"] == ["root"]
         assert re.findall(r"(?i)revision\W+(\d+)", run_guide_commands(SHOW_REVISIONS, host)) == ["4", "4"]
         hosts.stop()
-        assert hash_files(host.data_dir / "member.etcd") == etcd_files
+        kept_files = {name.replace("snap/db", "snap/db.etcd"): digest for name, digest in etcd_files.items()}
+        assert kept_files.items() <= hash_files(host.data_dir / "member").items()
         assert (host.data_dir / "notes.txt").read_text() == "mine"
 
-        hosts.start(etcd_program(version))
-        assert host.process.wait(START_S) != 0
-        assert "not a directory" in host.log
+        check_fence(host, version)
         run_guide_commands(RENAME_BACK, host)
         hosts.run(etcd_program(version))
         assert hosts.read_states() == states
+
+
+def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
+    etcd = etcd_program(NEWEST)
+    with Hosts(tmp_path, 1) as hosts:
+        (host,) = hosts
+        unpack_converted_dir(Path(__file__).parents[3] / "data" / "0.4.0", host.data_dir)
+        etcd_files = hash_files(host.data_dir / "member.etcd")
+        hosts.run(*DANUBE_RAFT)
+        state = host.read_state()
+        assert f"revision {CONVERTED_REVISION}." in run_guide_commands(SHOW_REVISIONS, host)
+        assert "later" in run_command(host, "get", "later", "--output", "json")
+        hosts.stop()
+        assert run_command(host, "node", "verify").splitlines()[-1] == "sound"
+
+        run_guide_commands(DOWNGRADE, host)
+        assert (host.data_dir / "member").is_file()
+        assert hash_files(host.data_dir / "member.etcd") == etcd_files
+        hosts.run(*DANUBE_RAFT)
+        assert host.read_state() == state
+        hosts.stop()
+
+        run_guide_commands(RENAME_BACK, host)
+        hosts.run(etcd)
+        assert {record["key"]: record["value"] for record in host.read_state()[3]} == {
+            encode(key): encode(value) for key, value in ETCD_VALUES.items()
+        }
 
 
 def test_cluster_converts_again_after_each_way_back(tmp_path):
@@ -132,8 +185,6 @@ def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
         hosts.run(etcd_program(NEWEST))
         run_guide_commands(SAVE_SNAPSHOT, host)
         hosts.stop()
-        shutil.rmtree(host.data_dir / "member")
-        (host.data_dir / "member").touch()
         run_guide_commands(RESTORE_SNAPSHOT, host)
         files = hosts.hash_files()
         command = [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", host.data_dir]

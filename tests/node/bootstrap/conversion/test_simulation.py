@@ -136,7 +136,7 @@ def test_all_nodes_exit_and_leave_only_files_of_etcd(world, cause):
     assert world.run(lambda: not any(host.up for host in world.hosts), LIMIT_MS)
     for host in world.hosts:
         assert cause in host.error.message
-        assert [path.name for path in host.path.iterdir()] == ["member"]
+        assert sorted(path.name for path in host.path.rglob("*")) == ["db", "member", "snap", "wal"]
 
 
 @pytest.mark.parametrize("content", [b"corrupt", None])
@@ -170,7 +170,7 @@ def test_member_that_alone_returned_to_etcd_rejoins(world):
     host = world.hosts[0]
     host.return_to_etcd()
     converge(world)
-    assert "whose revision it does not know" in (host.path / "member").read_text()
+    assert "whose revision it does not know" in (host.member_dir / "snap" / "db").read_text()
 
 
 def test_outdated_store_blocks_members_with_newer_data(world):
