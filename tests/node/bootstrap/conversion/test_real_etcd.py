@@ -137,6 +137,7 @@ def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
 
         run_guide_commands(DOWNGRADE, host)
         assert (host.data_dir / "member").is_file()
+        assert (host.data_dir / "fenced").is_file(), "0.4.0 recognizes its directory by this file"
         assert hash_files(host.data_dir / "member.etcd") == etcd_files
         hosts.run(*DANUBE_RAFT)
         assert host.read_state() == state
