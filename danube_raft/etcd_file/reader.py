@@ -72,11 +72,15 @@ class EtcdFile(NamedTuple):
 
 
 def read_etcd_file(
-    descriptor: int, on_progress: Callable[[int], None] = lambda _: None, import_quota_bytes: int = 0
+    descriptor: int,
+    on_progress: Callable[[int], None] = lambda _: None,
+    import_quota_bytes: int = 0,
+    feature_level: int = limits.FEATURE_LEVEL,
 ) -> EtcdFile:
     """Read an open file, which stays locked against etcd until it is closed. `on_progress` receives a percentage.
 
     `import_quota_bytes` is the quota that a file of etcd must fit. 0 means the quota in the file, or else the default.
+    `feature_level` is the level of the resulting state, and at least 4.
 
     Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
     """
@@ -86,7 +90,7 @@ def read_etcd_file(
         raise DataDirInUse(
             "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
         ) from None
-    return _MachineBuilder(BoltReader(descriptor, on_progress), import_quota_bytes).build()
+    return _MachineBuilder(BoltReader(descriptor, on_progress), import_quota_bytes).build(feature_level)
 
 
 def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
@@ -124,7 +128,7 @@ class _MachineBuilder:
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
 
-    def build(self) -> EtcdFile:
+    def build(self, feature_level: int) -> EtcdFile:
         file, machine, saved_state = self._file, self._machine, self._supplement
         self._warn_about_file_integrity()
         meta = dict(file.items(buckets.META))
@@ -132,7 +136,7 @@ class _MachineBuilder:
         machine.applied_index = max(1, read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
         machine.applied_term = max(1, read_meta_integer(meta, buckets.TERM_KEY))
         machine.cluster_ms = saved_state.cluster_ms
-        machine.set_feature_level(limits.FEATURE_LEVEL)
+        machine.set_feature_level(feature_level)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
         etcd_compact_revision = max(
             read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),

@@ -13,7 +13,7 @@ from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_VALUE_BYTES
+from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_VALUE_BYTES, read_etcd_file
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
@@ -81,6 +81,11 @@ def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     ]
     assert "2 more keys" in summary_warning
     assert len(loaded.machine.history.records["/large/11"][1]) == MAX_REQUEST_BYTES
+
+
+def test_state_has_the_requested_feature_level(tmp_path):
+    with extract_real_file(tmp_path, "3.7.4.db").open("rb") as file:
+        assert read_etcd_file(file.fileno(), feature_level=4).machine.feature_level == 4
 
 
 def test_file_locked_by_etcd_is_rejected(tmp_path):

@@ -42,6 +42,8 @@ class ConversionTask(NamedTuple):
     """A member that cannot serve a state with authentication enabled; empty if all can."""
     term: int
     """The highest term of any member of etcd. Patroni rejects responses with a lower term than it has seen."""
+    feature_level: int
+    """The highest level that every member can apply."""
     quota_bytes: int = 0
     database_path: str = ""
     store_path: str = ""
@@ -90,9 +92,8 @@ def _read_database(task: ConversionTask, report: ReportEvent) -> EtcdFile:
     report_percent = partial(report_percent_read, report)
     try:
         with convert_os_errors(path, "read"), path.open("rb") as file:
-            return read_etcd_file(
-                file.fileno(), report_percent, capacity_bytes if capacity_bytes < quota_bytes else task.quota_bytes
-            )
+            import_quota_bytes = capacity_bytes if capacity_bytes < quota_bytes else task.quota_bytes
+            return read_etcd_file(file.fileno(), report_percent, import_quota_bytes, task.feature_level)
     except NoSpace as error:
         if capacity_bytes < quota_bytes:
             raise _memory_error(task, error.details) from None

@@ -30,6 +30,7 @@ from danube_raft.etcd_file.completeness import decide_completeness
 from danube_raft.etcd_file.hashes import DatabaseHashes, RevisionRange
 from danube_raft.etcd_file.member_dir import MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
+from danube_raft.kv import limits
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.job import fatal_error
@@ -69,6 +70,7 @@ class Participant(NamedTuple):
     member: Member
     offer: Offer
     report: MemberDirReport
+    feature_level: int
 
     @property
     def name(self) -> str:
@@ -197,13 +199,16 @@ class ConversionBootstrap(Bootstrap):
 
     def _list_participants(self, now: int) -> list[Participant]:
         """This node, and the seeds that have recently sent an offer."""
-        participants = {self._own_member.node_id: Participant(self._own_member, self._offer, self._report)}
+        participants = {
+            self._own_member.node_id: Participant(self._own_member, self._offer, self._report, limits.FEATURE_LEVEL)
+        }
         for seed in self._seeds.others:
             if (info := seed.info) is not None and seed.has_recent_reply(now):
                 with suppress(codec.Malformed):
                     offer = unpack_offer(info.conversion_offer)
                     member = Member(info.node_id, VOTER, info.raft_addr, info.client_addr, info.key)
-                    participants[info.node_id] = Participant(member, offer, MemberDirReport.unpack(offer.packed_report))
+                    report = MemberDirReport.unpack(offer.packed_report)
+                    participants[info.node_id] = Participant(member, offer, report, info.feature_level)
         return [participants[node_id] for node_id in sorted(participants)]
 
     def _check_members(self, etcd_members: tuple[StoredMember, ...], participants: list[Participant]) -> None:
@@ -464,4 +469,5 @@ def _create_task(
         min((participant.offer.spare_disk_bytes, participant.name) for participant in participants),
         exposed_names[0] if exposed_names else "",
         max(participant.report.term for participant in participants),
+        min(participant.feature_level for participant in participants),
     )

@@ -8,7 +8,7 @@ import os
 import pytest
 from conversion_world import ConversionWorld
 
-from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS
+from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS, ConversionBootstrap
 from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
 from danube_raft.wire import codec
 
@@ -156,6 +156,19 @@ def test_member_that_cannot_hash_converts_with_warning(world, caplog, member_id)
     host.write_report(host.read_report()._replace(compaction_revision=-1))
     converge(world)
     assert "runs release 0.4.0" in caplog.text
+
+
+def test_converted_state_has_lowest_feature_level_of_members(world, monkeypatch):
+    create_node_info = ConversionBootstrap._node_info
+
+    def create_node_info_with_one_old_member(handler, nonce):
+        info = create_node_info(handler, nonce)
+        return info._replace(feature_level=4) if handler is world.hosts[2].node else info
+
+    monkeypatch.setattr(ConversionBootstrap, "_node_info", create_node_info_with_one_old_member)
+    converge(world)
+    task, _ = world.conversions[world.cluster_id]
+    assert task.feature_level == 4
 
 
 def test_offer_without_hashes_is_accepted():
