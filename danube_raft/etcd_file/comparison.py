@@ -89,7 +89,7 @@ def describe_repair(corrupt_reports: Collection[MemberDirReport], reports: Seque
     voter_ids = {member.member_id for member in newest_report.members if not member.is_learner}
     if 2 * sum(report.member_id in voter_ids for report in intact_reports) <= len(voter_ids):
         restore = _describe_restore(f"member {newest_report.label}", newest_report.database_name)
-        return f"The other members have no quorum, so {restore}"
+        return f"The other members have no quorum, so {restore}. That file ends at revision {newest_report.revision}"
     labels = " and ".join(report.label for report in corrupt_reports)
     return (
         f"Move `member` out of the data directory of {labels}, and start all nodes again. A node with an empty "

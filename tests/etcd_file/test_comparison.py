@@ -155,6 +155,7 @@ def test_majority_names_corrupt_voter_or_learner(compare):
     message = compare(bad, good, good._replace(is_learner=True))
     assert "m0 (0) is corrupt" in message
     assert "no quorum, so restore member/snap/db of member m1" in message
+    assert message.endswith("ends at revision 3")
 
 
 def test_member_that_lacks_the_revision_breaks_no_tie(compare):
