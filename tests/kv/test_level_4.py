@@ -1,4 +1,4 @@
-"""What feature level 4 adds to the state machine, and that lower levels apply entries as release 0.3.0 does."""
+"""What feature level 4 adds to the state machine, and that released levels apply entries as their releases do."""
 
 import os
 import random
@@ -38,18 +38,20 @@ LIST_KEYS = "lease_time_to_live", LEASE_ID, True
 credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=["access key", "certificate"])
 
 
-def test_levels_1_to_3_apply_a_log_as_release_0_3_0_does(tmp_path):
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_released_levels_apply_a_log_as_the_release_does(version, tmp_path):
     try:
-        release = extract_release("0.3.0", tmp_path)
+        release = extract_release(version, tmp_path)
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
+    levels = range(1, release.feature_level + 1)
     output = subprocess.check_output(
-        [sys.executable, seeded_log.__file__, "1", "2", "3"],
+        [sys.executable, seeded_log.__file__, *map(str, levels)],
         env=os.environ | release.variables,
         text=True,
         timeout=60,
     )
-    assert output.split() == [seeded_log.hash_log(level) for level in (1, 2, 3)]
+    assert output.split() == [seeded_log.hash_log(level) for level in levels]
 
 
 # ---------------------------------------------------------------- leases
