@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 PART_BYTES = 5 << 20
 """The size of an uploaded part and of a downloaded range. S3 accepts no smaller parts, and at most 10,000."""
 REQUEST_TIMEOUT = timedelta(minutes=2)
+LISTING_IDLE_TIMEOUT = timedelta(seconds=30)
+"""A presigned listing is abandoned for obstore's listing if the server is silent for this long."""
 RETRY_TIMEOUT = timedelta(seconds=30)
 MAX_RETRIES = 5
 FIRST_RETRY_DELAY = timedelta(milliseconds=100)
@@ -100,25 +102,46 @@ class S3Prefix:
         return f"{self._prefix}/{name}".strip("/")
 
     def list_files(self) -> list[StoredFile]:
-        return [file for page in self._list_pages() for file in page.objects if file.name.startswith(NAME_PREFIX)]
+        return [file for file in self._list_entries()[0] if file.name.startswith(NAME_PREFIX)]
 
     def list_names(self) -> list[str]:
-        return [name for page in self._list_pages() for name in (*(file.name for file in page.objects), *page.prefixes)]
+        files, prefixes = self._list_entries()
+        return [file.name for file in files] + prefixes
 
-    def _list_pages(self) -> Iterator[Page]:
-        """Yield the entries directly below the prefix, with names in place of keys."""
+    def _list_entries(self) -> tuple[list[StoredFile], list[str]]:
+        """Return the objects and the prefixes directly below the prefix, with names in place of keys."""
         directory = f"{self._prefix}/" if self._prefix else ""
+        with self._convert_errors("list"):
+            try:
+                pages = list(self._fetch_pages(directory))
+            except ListingFailed as error:
+                if error.status and error.is_transient:
+                    raise
+                # A policy may deny presigned URLs, and obstore has proxy and TLS settings that urllib lacks.
+                pages = [self._list_with_obstore()]
+        # An object with the name of the prefix itself is the marker of a folder.
+        objects = [file for page in pages for file in page.objects if file.name != directory]
+        return (
+            [file._replace(name=file.name.removeprefix(directory)) for file in objects],
+            [key.removeprefix(directory) for page in pages for key in page.prefixes if key != directory],
+        )
+
+    def _list_with_obstore(self) -> Page:
+        """Return the whole listing as one page. Fails if a key is not a clean path."""
+        listing = self._store.list_with_delimiter(self._prefix or None)
+        self._on_progress()
+        # obstore removes the slash at the end of a folder marker.
+        items = [item for item in listing["objects"] if item["path"] != self._prefix]
+        objects = [StoredFile(item["path"], item["size"], item["last_modified"].timestamp()) for item in items]
+        return Page(objects, [f"{key}/" for key in listing["common_prefixes"]], "")
+
+    def _fetch_pages(self, directory: str) -> Iterator[Page]:
         query, used_tokens = {"list-type": "2", "encoding-type": "url", "prefix": directory}, set()
         while True:
-            with self._convert_errors("list"):
-                objects, prefixes, token = _fetch_page_with_retries(_sign_listing_url(self._bucket, query))
+            page = _fetch_page_with_retries(_sign_listing_url(self._bucket, query))
             self._on_progress()
-            # An object with the name of the prefix itself is the marker of a folder.
-            files = [
-                file._replace(name=file.name.removeprefix(directory)) for file in objects if file.name != directory
-            ]
-            yield Page(files, [key.removeprefix(directory) for key in prefixes if key != directory], token)
-            if not token:
+            yield page
+            if not (token := page.next_token):
                 return
             if token in used_tokens:
                 raise S3Failed(f"cannot list {self.address()}: the server repeats a page of the listing")
@@ -226,7 +249,7 @@ def _fetch_page_with_retries(url: str) -> Page:
     deadline, retry_count = time.monotonic() + RETRY_TIMEOUT.total_seconds(), 0
     while True:
         try:
-            return fetch_page(url, _read_ca_certificates(), REQUEST_TIMEOUT.total_seconds())
+            return fetch_page(url, _read_ca_certificates(), LISTING_IDLE_TIMEOUT.total_seconds())
         except ListingFailed as error:
             if not error.is_transient or retry_count == MAX_RETRIES or time.monotonic() > deadline:
                 raise

@@ -1,7 +1,7 @@
 """Sends one ListObjectsV2 request to a presigned URL, and parses the page in the response.
 
-obstore's own listing is not used. It fails on every key that is not a clean path, such as `a//b`, and it takes an error
-document with status 200 for an empty bucket. Here, any key is accepted, and anything but a listing is an error.
+obstore's own listing is only the fallback. It fails on every key that is not a clean path, such as `a//b`, and it takes
+an error document with status 200 for an empty bucket. Here, any key is accepted, and only a listing is a success.
 """
 
 from __future__ import annotations

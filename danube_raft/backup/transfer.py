@@ -22,7 +22,7 @@ from typing import IO, NamedTuple, cast
 
 from danube_raft.backup.encryption import AgeKey, encrypt
 from danube_raft.backup.location import CHUNK_BYTES, BackupDirectory, Location, ProgressCallback
-from danube_raft.backup.s3 import S3Prefix
+from danube_raft.backup.s3 import S3AccessDenied, S3Prefix
 from danube_raft.config.values import is_url
 from danube_raft.errors import Corrupt, DanubeRaftError
 from danube_raft.storage.files import convert_os_errors
@@ -101,9 +101,7 @@ def store_verified(
     Only a directory uses `temporary_name`.
     """
     if isinstance(location, S3Prefix):
-        # Either response alone may wrongly deny that the object exists.
-        exists = location.has_file(name) or name in location.list_names()
-        return (_replace_object if exists else _create_object)(location, chunks, name)
+        return (_replace_object if _has_object(location, name) else _create_object)(location, chunks, name)
     try:
         checksum = _write_verified(location, chunks, temporary_name)
         location.rename(temporary_name, name)
@@ -111,6 +109,15 @@ def store_verified(
         _try_delete(location, temporary_name)
         raise
     return checksum
+
+
+def _has_object(location: S3Prefix, name: str) -> bool:
+    """Whether HEAD or the listing shows the object. Either response alone may wrongly deny that it exists."""
+    # S3 may respond with 403 for a missing object if the permission to list is limited to a prefix.
+    with suppress(S3AccessDenied):
+        if location.has_file(name):
+            return True
+    return name in location.list_names()
 
 
 def _create_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:

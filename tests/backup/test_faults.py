@@ -6,7 +6,8 @@ import random
 from datetime import timedelta
 
 import pytest
-from s3_mock import BUCKET, FAULTS, flip_first_byte
+from ports import free_ports
+from s3_mock import BUCKET, FAULTS, error_response, flip_first_byte
 
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name
@@ -189,14 +190,42 @@ def test_listing_with_foreign_keys_has_every_entry(mock_s3, encodes_keys):
 
 @pytest.mark.parametrize("fault", ["error", "error_200", "disconnect", "corrupt"])
 def test_failed_listing_is_retried_and_never_taken_as_empty(mock_s3, monkeypatch, fault):
-    mock_s3.objects[f"p/{NAME}"] = b"new"
+    mock_s3.objects |= {f"p/{NAME}": b"new", "p//notes.txt": b"foreign"}
     fail_once(mock_s3, "list", fault)
     with pytest.raises(S3Failed, match="cannot list"):
         S3Prefix(URL).list_files()
     monkeypatch.setattr(s3_module, "MAX_RETRIES", 1)
     monkeypatch.setattr(s3_module, "FIRST_RETRY_DELAY", timedelta())
     fail_once(mock_s3, "list", fault)
-    assert S3Prefix(URL).list_names() == [NAME]
+    assert S3Prefix(URL).list_names() == [NAME, "/"]
+
+
+def check_backups_and_retention(server):
+    server.objects["p/folder/a"] = b"foreign"
+    for name in (NAME, NAME, backup_name(7, 1)):
+        store([b"new"], name)
+    delete_expired_files(S3Prefix(URL), 7, name, 1)
+    assert server.objects == {f"p/{name}": b"new", "p/folder/a": b"foreign"}
+    assert S3Prefix(URL).list_names() == [name, "folder/"]
+
+
+@pytest.mark.parametrize("variable", ["ALL_PROXY", "HTTP_PROXY"])
+def test_backups_work_if_only_a_proxy_reaches_the_server(mock_s3, monkeypatch, variable):
+    # The mock accepts absolute URLs, so it serves as the proxy.
+    monkeypatch.setenv(variable, mock_s3.endpoint)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_ports(1)[0]}")
+    check_backups_and_retention(mock_s3)
+
+
+@pytest.mark.parametrize("denied", ["presigned_url", "missing_key"])
+def test_backups_work_under_a_strict_bucket_policy(mock_s3, monkeypatch, denied):
+    def respond(request, respond=mock_s3.respond):
+        response = respond(request)
+        is_denied = "X-Amz-Signature" in request.query if denied == "presigned_url" else response[0] == 404
+        return error_response(403, "AccessDenied") if is_denied else response
+
+    monkeypatch.setattr(mock_s3, "respond", respond)
+    check_backups_and_retention(mock_s3)
 
 
 @pytest.mark.parametrize("fault", ["error", "error_200", "no_effect"])

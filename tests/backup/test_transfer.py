@@ -202,9 +202,9 @@ def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
     context.load_cert_chain(tmp_path / "s3.pem", tmp_path / "s3-key.pem")
     with HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=lambda: [server.handle_request() for _ in range(4)], daemon=True).start()
+        threading.Thread(target=lambda: [server.handle_request() for _ in range(5)], daemon=True).start()
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
-        with pytest.raises(S3Failed, match="certificate verify failed"):
+        with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
             S3Prefix(f"s3://{BUCKET}").list_files()
         with pytest.raises(S3Failed, match="InvalidCertificate: UnknownIssuer"):
             S3Prefix(f"s3://{BUCKET}").has_file(NAME)
