@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 PART_BYTES = 5 << 20
 """The size of an uploaded part and of a downloaded range. S3 accepts no smaller parts, and at most 10,000."""
+MAX_REPLAYED_PARTS = 4
+"""obstore reads fewer parts than this before it reports that the server has rejected the first parts."""
 REQUEST_TIMEOUT = timedelta(minutes=2)
 LISTING_IDLE_TIMEOUT = timedelta(seconds=30)
 """A presigned listing is abandoned for obstore's listing if the server is silent for this long."""
@@ -83,6 +85,28 @@ def split_object_url(url: str) -> tuple[str, str]:
     bucket, key = parse_url(url)
     prefix, _, name = (key, "", "") if url.endswith("/") else key.rpartition("/")
     return f"s3://{bucket}/{prefix}", name
+
+
+class _ReplayableChunks:
+    """Chunks that can be iterated again from the start, until more than `max_bytes` are read or the source fails."""
+
+    def __init__(self, chunks: Iterable[bytes], max_bytes: int) -> None:
+        self._chunks = iter(chunks)
+        self._read_chunks: list[bytes] = []
+        self._remaining_bytes = max_bytes
+        self.can_replay = True
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._read_chunks
+        # The flag stays false if the source raises an error.
+        self.can_replay = False
+        for chunk in self._chunks:
+            self._remaining_bytes -= len(chunk)
+            self.can_replay = self._remaining_bytes >= 0
+            self._read_chunks = [*self._read_chunks, chunk] if self.can_replay else []
+            yield chunk
+            self.can_replay = False
+        self.can_replay = self._remaining_bytes >= 0
 
 
 class S3Prefix:
@@ -170,12 +194,10 @@ class S3Prefix:
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object. If `chunks` raises an error, the upload is not completed."""
-        has_started = False
+        source = _ReplayableChunks(chunks, MAX_REPLAYED_PARTS * PART_BYTES)
 
         def report_progress() -> Iterator[bytes]:
-            nonlocal has_started
-            has_started = True
-            for chunk in chunks:
+            for chunk in source:
                 self._on_progress()
                 yield chunk
 
@@ -191,8 +213,8 @@ class S3Prefix:
         try:
             upload(_create_store(self._bucket, checksum_algorithm=os.environ.get("AWS_CHECKSUM_ALGORITHM", "SHA256")))
         except S3Failed as error:
-            # A server without checksums rejects the request that starts the upload.
-            if has_started or not re.search("NotImplemented|HTTP 501|checksum", error.message, re.IGNORECASE):
+            # A server without checksums rejects the request that starts the upload, or the first parts.
+            if not source.can_replay or not re.search("NotImplemented|HTTP 501|checksum", error.message, re.IGNORECASE):
                 raise
             upload(self._store)
 

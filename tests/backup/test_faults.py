@@ -179,6 +179,25 @@ def test_backups_need_no_copy_bulk_delete_or_checksum_setting(mock_s3, checksums
     assert not operations & {"copy", "bulk_delete"}
 
 
+@pytest.mark.parametrize("size_bytes", [3, 64, 150, 1_000])
+def test_upload_restarts_if_parts_with_checksums_are_rejected(mock_s3, size_bytes):
+    mock_s3.checksums, data = "unsupported_in_parts", random.Random(0).randbytes(size_bytes)
+    for _ in ("create", "replace"):
+        store(data[offset : offset + 13] for offset in range(0, size_bytes, 13))
+        assert mock_s3.objects == {f"p/{NAME}": data}
+
+
+@pytest.mark.parametrize("size_bytes", [3, 1_000])
+def test_upload_never_restarts_with_a_part_of_its_source(mock_s3, size_bytes):
+    def chunks():
+        yield bytes(size_bytes)
+        raise S3Failed("cannot read: checksum mismatch")
+
+    with pytest.raises(S3Failed, match="cannot read"):
+        S3Prefix(URL).write(NAME, chunks())
+    assert not mock_s3.objects
+
+
 @pytest.mark.parametrize("encodes_keys", [False, True])
 def test_listing_with_foreign_keys_has_every_entry(mock_s3, encodes_keys):
     mock_s3.objects |= FOREIGN_OBJECTS | {f"p/{NAME}": b"new"}

@@ -64,7 +64,7 @@ class S3Mock:
         self.objects, self.lock = {}, threading.Lock()
         self.choose_fault = lambda _: None
         self.checksums = "optional"
-        """Or "required", as with Object Lock, or "unsupported"."""
+        """Or "required", as with Object Lock, or "unsupported", or "unsupported_in_parts"."""
         self.has_bulk_delete = self.encodes_keys = True
         self.page_size = 1_000
         self._metadata, self._uploads, self._upload_ids = {}, {}, itertools.count()
@@ -157,6 +157,8 @@ class S3Mock:
         checksum = request.headers.get("x-amz-checksum-sha256")
         if self.checksums == "required" and not checksum:
             return error_response(400, "InvalidRequest", "Content-MD5 OR x-amz-checksum- HTTP header is required")
+        if self.checksums == "unsupported_in_parts" and checksum:
+            return error_response(400, "InvalidArgument", "Unsupported header 'x-amz-checksum-sha256'")
         assert checksum in (None, base64.b64encode(hashlib.sha256(request.body).digest()).decode())
         if request.query["uploadId"] not in self._uploads:
             return error_response(404, "NoSuchUpload")
