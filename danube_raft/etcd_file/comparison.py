@@ -92,7 +92,7 @@ def describe_repair(corrupt_reports: Collection[MemberDirReport], reports: Seque
         return f"The other members have no quorum, so {restore}. That file ends at revision {newest_report.revision}"
     labels = " and ".join(report.label for report in corrupt_reports)
     return (
-        f"Move `member` out of the data directory of {labels}, and start all nodes again. A node with an empty "
+        f"Move `member/*` out of the data directory of {labels}, and start all nodes again. A node with an empty "
         "directory receives the data of the others"
     )
 

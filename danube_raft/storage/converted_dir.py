@@ -149,10 +149,12 @@ class ConvertedDir(DataDir):
             self._has_created_lock_file = is_lock_file_new or self.is_new()
             self._write_lock_holder(0)
 
-    def migrate_store(self) -> None:
-        """Move a store that is outside `member` into it. Raises ConfigInvalid or DiskFailed."""
+    def migrate_store(self) -> bool:
+        """Move a store that is outside `member` into it. False if there is none. Raises ConfigInvalid or DiskFailed."""
         with self._convert_errors(f"move the store into {MEMBER_DIR}"):
+            had_log = self.has_log()
             store_migration.migrate(self)
+            return had_log
 
     def create_store_dir(self) -> None:
         """Create the directory of the store for a new member. Raises ConfigInvalid or DiskFailed."""
@@ -162,6 +164,11 @@ class ConvertedDir(DataDir):
             remove_tree(self.staging_dir.path)
             if is_directory(self.store.path):
                 return
+            if os.path.lexists(self.member_dir) and not exists(self.member_dir):
+                raise ConfigInvalid(
+                    f"{self.member_dir} is a link to {self.member_dir.readlink()}, which does not exist: mount the "
+                    "volume that holds the member's data"
+                )
             if (etcd_member_dir := self.etcd_member_dir()) not in (None, self.member_dir):
                 raise self.etcd_data_error(etcd_member_dir)
             if is_directory(self.path / RUN_DIR):

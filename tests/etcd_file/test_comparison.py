@@ -151,7 +151,7 @@ def with_balance(value, revision=3):
 def test_majority_names_corrupt_voter_or_learner(compare):
     good, bad = with_balance(b"1000"), with_balance(b"9000")
     for databases in ((bad, good, good), (bad._replace(is_learner=True), good, good)):
-        assert "Move `member` out of the data directory of m0 (0)" in compare(*databases)
+        assert "Move `member/*` out of the data directory of m0 (0)" in compare(*databases)
     message = compare(bad, good, good._replace(is_learner=True))
     assert "m0 (0) is corrupt" in message
     assert "no quorum, so restore member/snap/db of member m1" in message

@@ -82,6 +82,11 @@ def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartConte
         raise type(error)(
             f"cannot convert etcd's data in {data_dir.path}: {error.message.removesuffix('.')}. {outcome}"
         ) from None
+    if data_dir.store.has_log():
+        log.warning(
+            "etcd's data replaces the store %s, which is kept under a numbered name; its later writes are not served",
+            data_dir.store.path,
+        )
     data_dir.install()
     log.info("this node has replaced its etcd member, whose files are kept in %s", data_dir.member_dir)
     return True

@@ -134,7 +134,7 @@ def test_remedy_for_deleted_fence_works(node):
 def test_link_to_missing_volume_is_rejected(node):
     link_to_volume(node)
     shutil.rmtree(node.member_dir.resolve())
-    with pytest.raises(ConfigInvalid, match="cannot create member/danube-raft"):
+    with pytest.raises(ConfigInvalid, match="which does not exist: mount the volume"):
         node.serve()
 
 

@@ -44,7 +44,7 @@ def test_corrupt_member_is_named_and_rejoins_when_emptied(tmp_path):
     etcd_program(NEWEST)
     with Hosts(tmp_path, 3) as hosts:
         corrupt_host = corrupt_lowest_member(hosts)
-        assert_rejected(hosts, f"Move `member` out of the data directory of {corrupt_host.name} (")
+        assert_rejected(hosts, f"Move `member/*` out of the data directory of {corrupt_host.name} (")
         (corrupt_host.data_dir / "member").rename(tmp_path / "corrupt")
         assert_converts_to_correct_value(hosts)
 
