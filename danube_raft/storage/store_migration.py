@@ -111,6 +111,7 @@ def migrate(data_dir: DataDir) -> None:
     if has_etcd_data(member_dir):
         _retire_store_beside_etcd_data(data_dir)
     elif _is_converting(path):
+        _clear_target(path, target)
         _retire_store(path, f"{_REPLACED_DIR}.tmp")
         DISK.write_atomically(path / STAGING_DIR / FENCE_TEXT_FILE, (0, _translate_text(path)))
         _move_directory(path / STAGING_DIR, target / STAGING_DIR)
@@ -122,13 +123,13 @@ def migrate(data_dir: DataDir) -> None:
     elif not _has_store(target):
         return
     for directory in (target / STAGING_DIR, target / MEMBER_STORE_DIR, path):
-        _re_move_files(directory, FENCED_MARKER)
+        _delete_files(directory, FENCED_MARKER)
     if target == kept_member:
         etcd_fence.fence_wal(kept_member)
         if not _exchange_names(member_dir, kept_member):
             DISK.rename(member_dir, path / _TEMP_FENCE)
             DISK.rename(kept_member, member_dir)
-    _re_move_files(path, _KEPT_MEMBER, f"{_KEPT_MEMBER}.tmp", _TEMP_FENCE)
+    _delete_files(path, _KEPT_MEMBER, f"{_KEPT_MEMBER}.tmp", _TEMP_FENCE)
 
 
 def _is_between_renames(path: Path) -> bool:
@@ -162,9 +163,10 @@ def _retire_store_beside_etcd_data(data_dir: DataDir) -> None:
             f"keep the store, move {MEMBER_DIR} out of the directory. To convert etcd's data, move everything else out"
         )
     remove_tree(path / STAGING_DIR)
-    if exists(path / FENCED_MARKER) or exists(path / COLLECTED_DIR / FENCED_MARKER) or not data_dir.is_new():
-        if is_directory(path / _KEPT_MEMBER):
-            move_aside(path / _KEPT_MEMBER)
+    has_store = exists(path / FENCED_MARKER) or exists(path / COLLECTED_DIR / FENCED_MARKER) or not data_dir.is_new()
+    if is_directory(path / _KEPT_MEMBER) and (has_store or _has_store(path / _KEPT_MEMBER)):
+        move_aside(path / _KEPT_MEMBER)
+    if has_store:
         _retire_store(path, COLLECTED_DIR)
 
 
@@ -180,7 +182,20 @@ def _collect_store(path: Path, name: str) -> None:
         _move_files(path, names, path / name)
 
 
+def _clear_target(path: Path, target: Path) -> None:
+    """Free the names in the future `member`. A store there is outdated only if etcd could run beside it."""
+    if _has_store(target) and has_fence(target):
+        raise ConfigInvalid(
+            f"data_dir = {str(path)!r} holds one store in {target.name} and another beside it, and either may be the "
+            f"current one. To keep the first, make {target.name} the directory {MEMBER_DIR} of an empty data_dir. To "
+            f"keep the second, move {target.name} out of the directory"
+        )
+    remove_tree(target / STAGING_DIR)
+    move_aside(target / MEMBER_STORE_DIR)
+
+
 def _move_store(path: Path, target: Path) -> None:
+    _clear_target(path, target)
     etcd_fence.fence_wal(target)
     etcd_fence.keep_database(target)
     etcd_fence.complete_fence(target, _translate_text(path))
@@ -243,7 +258,7 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
-def _re_move_files(directory: Path, *names: str) -> None:
+def _delete_files(directory: Path, *names: str) -> None:
     """Delete those of the names that are regular files."""
     for name in names:
         if file_type(directory / name) == stat.S_IFREG:

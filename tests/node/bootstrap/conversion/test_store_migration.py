@@ -155,3 +155,34 @@ def test_link_that_was_recreated_over_the_old_fence_is_rejected(node):
     node.member_dir.symlink_to("member.etcd")
     with pytest.raises(ConfigInvalid, match="are the same directory"):
         node.serve()
+
+
+@pytest.mark.parametrize("file_system", [EXCHANGE, OTHER_FILE_SYSTEM])
+def test_outdated_store_at_the_target_is_moved_aside(node, monkeypatch, file_system):
+    """The directory was returned to etcd from the current layout, and 0.4.0 then converted it."""
+    image, data = create_old_image(node, "converted")
+    outdated_store = create_store(node, b"outdated")
+    node.load(image | {"member.etcd": ETCD_FILES | {"danube-raft": outdated_store, "converting": outdated_store}})
+    if file_system == OTHER_FILE_SYSTEM:
+        put_member_on_other_file_system(node, monkeypatch)
+    assert node.serve() == data
+    assert read_image(node.member_dir / "danube-raft.1") == outdated_store
+
+
+def test_fenced_store_at_the_target_is_rejected(node, monkeypatch):
+    """The data directory is a copy from before the migration, and the volume has the later writes."""
+    image, _ = create_old_image(node, "converted")
+    create_store(node, b"later")
+    image["member.etcd"] = read_image(node.member_dir)
+    node.load(image)
+    put_member_on_other_file_system(node, monkeypatch)
+    with pytest.raises(ConfigInvalid, match="either may be the current one"):
+        node.serve()
+    assert read_image(node.path) | {"lock": b""} == image
+
+
+def test_restore_after_interrupted_migration_is_converted(node):
+    create_store(node, b"outdated")
+    node.load({"member": ETCD_FILES, "member.etcd": read_image(node.member_dir)})
+    assert node.serve() == b"current"
+    assert (node.path / "member.etcd.1/danube-raft/log/data").read_bytes() == b"outdated"
