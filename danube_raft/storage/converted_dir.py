@@ -18,18 +18,28 @@ Until step 3, `roll_back` restores the directory, unless the node is bound by an
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shlex
 from pathlib import Path
 
 from danube_raft.config.addresses import RUN_DIR
-from danube_raft.errors import ConfigInvalid
+from danube_raft.errors import ConfigInvalid, DataDirInUse
 from danube_raft.storage import cluster_key_file, etcd_fence, store_migration
-from danube_raft.storage.data_dir import FENCED_MARKER, MEMBER_DIR, MEMBER_STORE_DIR, DataDir
+from danube_raft.storage.data_dir import (
+    FENCED_MARKER,
+    FILES_IDENTIFYING_DATA_DIR,
+    MEMBER_DIR,
+    MEMBER_STORE_DIR,
+    DataDir,
+)
 from danube_raft.storage.etcd_fence import has_etcd_data, has_fence
 from danube_raft.storage.files import DISK, exists, is_directory, move_aside, remove_tree, sync_directory
 from danube_raft.storage.store_migration import FENCE_TEXT_FILE, STAGING_DIR
 from danube_raft.wire.entry import FoundingRecord
+
+_FILES_IDENTIFYING_STORE = FILES_IDENTIFYING_DATA_DIR | {FENCED_MARKER, "node.key", "log/CURRENT"}
+"""Without any of these beside `member`, names such as `log` and `snapshots` belong to etcd's operator."""
 
 
 class StagingDir(DataDir):
@@ -87,6 +97,16 @@ class ConvertedDir(DataDir):
         self.store = DataDir(self.member_dir / MEMBER_STORE_DIR)
         self.staging_dir = StagingDir(self.member_dir)
         self._has_created_lock_file = False
+        self._member_lock_fd: int | None = None
+
+    def is_new(self) -> bool:
+        """Whether there is no store beside `member`. Needs no lock."""
+        with self._convert_errors("open it"):
+            return super().is_new() or not any(exists(self.path / name) for name in _FILES_IDENTIFYING_STORE)
+
+    def has_log(self) -> bool:
+        """Whether a store beside `member` has a log. Needs no lock."""
+        return not self.is_new() and super().has_log()
 
     def is_new_member(self) -> bool:
         """Whether neither etcd nor a node has served from the directory. Needs no lock."""
@@ -148,6 +168,25 @@ class ConvertedDir(DataDir):
         with self._locked(descriptor, wait_ms):
             self._has_created_lock_file = is_lock_file_new or self.is_new()
             self._write_lock_holder(0)
+            with self._convert_errors("open it"):
+                if is_directory(self.member_dir):
+                    self._lock_member_dir(wait_ms)
+
+    def _lock_member_dir(self, wait_ms: int) -> None:
+        """Exclude a node that serves from `member`, or that converts it through another data directory."""
+        self.store.check_is_unused(wait_ms)
+        descriptor = os.open(self.member_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(descriptor)
+            if isinstance(error, BlockingIOError):
+                raise DataDirInUse(
+                    f"{self.member_dir} is in use by a node with another data_dir; stop that node, or give each node "
+                    f"its own directory {MEMBER_DIR}"
+                ) from None
+            raise
+        self._member_lock_fd = descriptor
 
     def migrate_store(self) -> bool:
         """Move a store that is outside `member` into it. False if there is none. Raises ConfigInvalid or DiskFailed."""
@@ -230,4 +269,7 @@ class ConvertedDir(DataDir):
     def release(self) -> None:
         """Release the locks. Idempotent."""
         self.staging_dir.release()
+        descriptor, self._member_lock_fd = self._member_lock_fd, None
+        if descriptor is not None:
+            os.close(descriptor)
         super().release()

@@ -91,7 +91,7 @@ _KNOWN_DATA_DIR_ENTRIES = STORE_FILES | {
     "lock", "run", "lost+found", cluster_key_file.FILE_NAME, f"{cluster_key_file.FILE_NAME}.tmp",
 }  # fmt: skip
 """Every name that can appear in a directory that only a node uses."""
-_FILES_IDENTIFYING_DATA_DIR = frozenset(
+FILES_IDENTIFYING_DATA_DIR = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.FILE_NAME, RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR)
 )
 """Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
@@ -460,7 +460,7 @@ class DataDir(LockedDir):
         names = {file.name for file in self.path.iterdir()}
         conflicting_file_names = (
             sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE})
-            if not names & _FILES_IDENTIFYING_DATA_DIR
+            if not names & FILES_IDENTIFYING_DATA_DIR
             else []
         )
         if conflicting_file_names:

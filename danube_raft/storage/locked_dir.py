@@ -25,7 +25,7 @@ from zlib import crc32
 import psutil
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
-from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error
+from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error, exists
 from danube_raft.storage.ownership import (
     describe_wrong_owner,
     find_path_denying_access,
@@ -80,6 +80,12 @@ class LockedDir:
         descriptor, self._lock_fd = self._lock_fd, None
         if descriptor is not None:
             os.close(descriptor)
+
+    def check_is_unused(self, wait_ms: int) -> None:
+        """Raise DataDirInUse if the directory is locked. Changes nothing. Also raises OSError."""
+        if exists(self.path / "lock"):
+            with self._locked(os.open(self.path / "lock", os.O_RDWR | os.O_CLOEXEC), wait_ms):
+                self.release()
 
     @contextmanager
     def _locked(self, descriptor: int, wait_ms: int = 0) -> Iterator[None]:

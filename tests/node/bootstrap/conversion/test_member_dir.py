@@ -8,7 +8,7 @@ import pytest
 from conversion_node import ETCD_FILES, ConversionNode, can_etcd_start
 from directory_recorder import read_image, write_image
 
-from danube_raft.errors import ConfigInvalid, Corrupt
+from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.etcd_fence import WAL_FENCE
@@ -147,3 +147,44 @@ def test_restored_member_dir_replaces_the_store(node):
 def test_copy_of_the_database_file_is_rejected_as_a_backup(node):
     with pytest.raises(Corrupt, match="holds no data; take a backup with `etcdctl snapshot save`"):
         load_native_or_etcd_snapshot(node.member_dir / "snap/db")
+
+
+@pytest.mark.parametrize("name", ["log", "snapshots", "auth"])
+@pytest.mark.parametrize(("image", "data"), [({}, b""), ({"member": ETCD_FILES}, b"current")])
+def test_operators_files_beside_member_dir_stay_in_place(node, name, image, data):
+    node.load(image | {name: {"file": b"mine"}})
+    assert ConvertedDir(node.path).is_new_member() == (not image)
+    for _ in range(2):
+        assert node.serve() == data
+        assert read_image(node.path / name) == {"file": b"mine"}
+
+
+def test_store_of_a_running_node_is_not_replaced(node):
+    store = ConvertedDir(node.path).store
+    store.acquire()
+    try:
+        node.return_to_etcd()
+        member = read_image(node.member_dir)
+        with pytest.raises(DataDirInUse):
+            node.convert()
+        assert read_image(node.member_dir) == member
+    finally:
+        store.release()
+
+
+def test_second_data_dir_cannot_convert_the_same_member_dir(node, monkeypatch):
+    node.return_to_etcd()
+    second_node = ConversionNode(node.path.with_name("second"), monkeypatch)
+    second_node.load({})
+    second_node.member_dir.symlink_to(node.member_dir)
+    data_dir = ConvertedDir(node.path)
+    data_dir.acquire_for_conversion(0)
+    try:
+        assert data_dir.open_staging_dir()
+        member = read_image(node.member_dir)
+        with pytest.raises(DataDirInUse):
+            second_node.convert()
+        assert read_image(node.member_dir) == member
+    finally:
+        data_dir.release()
+    assert second_node.serve() == b"current"
