@@ -144,6 +144,9 @@ def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
         hosts.stop()
 
         run_guide_commands(RENAME_BACK, host)
+        files = hosts.hash_files()
+        run_guide_commands(f"! ({DOWNGRADE})", host)
+        assert hosts.hash_files() == files
         hosts.run(etcd)
         assert {record["key"]: record["value"] for record in host.read_state()[3]} == {
             encode(key): encode(value) for key, value in ETCD_VALUES.items()
