@@ -235,7 +235,8 @@ def test_guide_examples_run_and_print_documented_output(tmp_path):
         with urllib.request.urlopen(f"http://{first.address}:7850/metrics") as response:
             metrics = set(re.findall(r"^# HELP (\S+)", response.read().decode(), re.MULTILINE))
     documented = {name for page in HANDWRITTEN for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
-    assert documented - {"danube_raft_cli"} <= metrics
+    # Only a node with a backup_dir has the metrics of backups, which tests/process/test_backups.py scrapes.
+    assert documented - {"danube_raft_cli", "danube_raft_backups_failed_total"} <= metrics
 
 
 @pytest.mark.process
