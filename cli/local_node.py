@@ -14,7 +14,6 @@ from pathlib import Path
 from danube_raft.config.addresses import local_socket_path
 from danube_raft.errors import InvalidArgument, NoConnection, PermissionDenied
 from danube_raft.net import UNIX_PREFIX, ipc_url
-from danube_raft.storage.data_dir import locate_store
 from danube_raft.storage.ownership import describe_wrong_owner
 
 
@@ -41,6 +40,9 @@ def find_local_endpoint(data_dir: str) -> str:
 
 
 def _missing_socket_error(data_dir: Path) -> InvalidArgument | NoConnection:
+    # That module needs fcntl, and this one must load on Windows.
+    from danube_raft.storage.data_dir import locate_store
+
     if not data_dir.is_dir():
         return InvalidArgument(f"--data-dir {data_dir}: no such directory")
     lock_path = locate_store(data_dir) / "lock"
