@@ -13,7 +13,7 @@ from ports import WORKER_PORTS
 
 from danube_raft import pytest_plugin
 
-pytest_plugins = ["optional_tools", "skip_policy"]
+pytest_plugins = ["optional_tools", "seeds", "skip_policy"]
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)

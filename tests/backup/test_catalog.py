@@ -1,9 +1,9 @@
 """Listing, the latest backup and retention, against a model, with nodes whose clocks are wrong."""
 
-import os
 import random
 
 import pytest
+from seeds import series
 
 from danube_raft.backup import catalog
 from danube_raft.backup.catalog import backup_name, find_backups, find_expired_names, unfinished_name
@@ -22,7 +22,7 @@ FOREIGN_NAMES = (
 )
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("BACKUP_SEEDS", "50"))))
+@pytest.mark.parametrize("seed", series(50, long=1_000))
 def test_retention_and_latest_match_model_with_wrong_clocks(seed):
     rng = random.Random(seed)
     files = {name: StoredFile(name, 1, 0) for name in FOREIGN_NAMES}

@@ -1,11 +1,10 @@
 """However a bulk write ends, it reports every item that it has taken from its input exactly once, and truthfully.
 
 Each seed chooses the input, the node's failures, and an exception that ends the call at a random moment. The reports
-are compared with what the input has yielded and with what the node has received. `BULK_SEEDS` sets the number of seeds.
+are compared with what the input has yielded and with what the node has received.
 """
 
 import asyncio
-import os
 import random
 import sys
 from collections import Counter
@@ -13,6 +12,7 @@ from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
 from fake_node import OK, FakeNode
+from seeds import series
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.aio import reader
@@ -20,7 +20,7 @@ from danube_raft.client.core import pipeline
 from danube_raft.client.value import JsonCodec
 from danube_raft.wire import client as wire
 
-SEEDS = int(os.environ.get("BULK_SEEDS", "250"))
+SEEDS = series(250, long=1_000)
 TIMEOUT_MS = 30_000
 BULK_MODULES = ("bulk.py", "backlog.py", "reader.py", "pipeline.py")
 
@@ -184,7 +184,7 @@ def signal_in_bulk_code(scenario):
 
 
 def generate_scenarios(node, monkeypatch, stop_causes):
-    for seed in range(SEEDS):
+    for seed in SEEDS:
         print(f"seed {seed}")
         node.scenario = scenario = Scenario(seed, stop_causes)
         monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", scenario.random.choice([3, 10, 10_000]))

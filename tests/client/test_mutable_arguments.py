@@ -2,21 +2,19 @@
 
 Every argument is a fresh mutable object. It is overwritten when the client starts its next request, or when a bulk call
 resumes its input. Stored values often have a different JSON encoding, so that comparisons need several requests.
-`ARGUMENT_SEEDS` sets the number of seeds.
 """
 
 import inspect
 import json
-import os
 import pickle
 import random
 
 import pytest
+from seeds import series
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.core import comparison
 
-SEEDS = int(os.environ.get("ARGUMENT_SEEDS", "4"))
 OPERATIONS = 50
 TIMEOUT_MS = 30_000
 CLIENTS = pytest.mark.parametrize("client", [MetadataStore, AsyncMetadataStore])
@@ -179,7 +177,7 @@ class Application:
 
 
 @CLIENTS
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", series(4, long=20))
 async def test_modified_arguments_do_not_change_what_is_stored(danube_node, client, seed, monkeypatch):
     endpoints = [danube_node.endpoint]
     store = client(endpoints, TIMEOUT_MS)

@@ -1,9 +1,8 @@
 """Random requests, and requests at the limits, get the same responses from a node as from a real etcd.
 
-DIFFERENTIAL_SEED and DIFFERENTIAL_REQUESTS set the seed and run length. `differences.py` lists tolerated differences.
+`differences.py` lists tolerated differences.
 """
 
-import os
 import re
 import subprocess
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 from ports import free_ports
 from real_node import START_S, RealNode, until
+from seeds import series
 
 from tests.etcd import differences
 from tests.etcd.calls import call, start_call
@@ -19,8 +19,10 @@ from tests.etcd.gateway import reported_leader
 from tests.etcd.random_requests import BULK_PREFIX, EXTREMES, LEASES, LONGEST_KEY, RandomRequests
 from tests.etcd.real_etcd import RealEtcd
 
-SEED = int(os.environ.get("DIFFERENTIAL_SEED", "1"))
-REQUESTS = int(os.environ.get("DIFFERENTIAL_REQUESTS", "1000"))
+SEEDS = series([1], long=5)
+"""The requests form one sequence. The first seed selects it, and the number of seeds sets its length."""
+SEED = SEEDS[0]
+REQUESTS = 1_000 * len(SEEDS)
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 TRANSPORTS = ("grpc", "gzip", "json")
 BULK_RANGE = {"key": BULK_PREFIX + b"/", "range_end": BULK_PREFIX + b"0"}

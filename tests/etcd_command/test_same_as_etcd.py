@@ -3,7 +3,6 @@
 No etcd starts here: it exits after parsing, because of `--version` or because its data directory is a file.
 """
 
-import os
 import random
 import re
 import subprocess
@@ -12,6 +11,7 @@ from functools import cache
 
 import pytest
 from real_etcd_versions import ETCD_VERSIONS, etcd_program
+from seeds import series
 
 from danube_raft.errors import ConfigInvalid
 from danube_raft_cli.etcd_command import values
@@ -27,7 +27,7 @@ from danube_raft_cli.etcd_command.options import (
 from danube_raft_cli.etcd_command.translation import translate
 from danube_raft_cli.etcd_command.usage import format_help
 
-SEEDS = range(int(os.environ.get("FLAG_SEEDS", "100")))
+SEEDS = series(100, long=500)
 SAMPLES = {
     values.BOOL: ["true", "T", "0", "False", "tRUE", "yes", ""],
     values.UINT: ["7", "0", "010", "0x1F", "1_000", str((1 << 64) - 1), str(1 << 64), "08", "-1", "+1", "1k"],

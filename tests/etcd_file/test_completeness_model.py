@@ -1,18 +1,15 @@
-"""The decision on the files of a modelled etcd cluster, which is killed at random moments and then stopped cleanly.
+"""The decision on the files of a modelled etcd cluster, which is killed at random moments and then stopped cleanly."""
 
-`COMPLETENESS_SEEDS` sets the number of seeds.
-"""
-
-import os
 from collections import Counter
 from itertools import combinations
 
 from etcd_raft_model import MEMBER_IDS, ClusterModel, State
+from seeds import series
 
 from danube_raft.etcd_file.completeness import decide_completeness
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir
 
-SEED_COUNT = int(os.environ.get("COMPLETENESS_SEEDS", "100"))
+SEEDS = series(15, long=500)
 KILLS_PER_SEED = 8
 STEPS_BETWEEN_KILLS = 30
 
@@ -33,7 +30,7 @@ def assert_complete_databases_hold_committed_state(model, decision, seed):
 def test_complete_database_holds_every_committed_write(tmp_path):
     """Every subset of the members reports, because the others may be unreachable or have lost their directory."""
     outcomes = Counter()
-    for seed in range(SEED_COUNT):
+    for seed in SEEDS:
         model = ClusterModel(seed)
         for _ in range(KILLS_PER_SEED):
             model.run(STEPS_BETWEEN_KILLS)
@@ -46,12 +43,12 @@ def test_complete_database_holds_every_committed_write(tmp_path):
                 if decision.complete_ids:
                     assert_complete_databases_hold_committed_state(model, decision, seed)
                 outcomes[bool(decision.complete_ids)] += 1
-    assert min(outcomes[True], outcomes[False]) > 5 * SEED_COUNT
+    assert min(outcomes[True], outcomes[False]) > 5 * len(SEEDS)
 
 
 def test_clean_stop_is_accepted_after_any_history(tmp_path):
     stop_count = 0
-    for seed in range(SEED_COUNT):
+    for seed in SEEDS:
         model = ClusterModel(seed)
         model.run(KILLS_PER_SEED * STEPS_BETWEEN_KILLS)
         if model.stop_cleanly():
@@ -60,4 +57,4 @@ def test_clean_stop_is_accepted_after_any_history(tmp_path):
             assert sorted(decision.complete_ids) == member_ids, f"seed {seed}: {decision.refusal}"
             assert_complete_databases_hold_committed_state(model, decision, seed)
             stop_count += 1
-    assert stop_count > 0.8 * SEED_COUNT
+    assert stop_count > 0.8 * len(SEEDS)

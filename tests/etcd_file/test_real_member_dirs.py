@@ -1,11 +1,10 @@
 """The decision on directories that a real etcd has written under load, after a clean stop and after a kill.
 
-`STOP_ROUNDS` sets how often each cluster is stopped in each way. With `-s`, the test prints its decisions.
+With `-s`, the test prints its decisions.
 """
 
 import itertools
 import math
-import os
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +14,7 @@ import pytest
 from conversion_hosts import Hosts, encode
 from real_etcd_versions import ETCD_VERSIONS, etcd_program
 from real_node import START_S, until
+from seeds import series
 
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_reader import BoltReader
@@ -24,7 +24,7 @@ from danube_raft.etcd_file.hashes import hash_database
 from danube_raft.etcd_file.member_dir import inspect_member_dir
 from danube_raft.etcd_file.reader import read_meta_integer
 
-ROUND_COUNT = int(os.environ.get("STOP_ROUNDS", "1"))
+ROUND_COUNT = len(series(1, long=3))
 WRITES_PER_STOP = 40
 FLAGS = {
     "snapshot-count": 25,

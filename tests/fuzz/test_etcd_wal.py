@@ -1,22 +1,22 @@
-"""Corrupts the WAL and the Raft snapshots of modelled etcd members. `WAL_SEEDS` sets the number of seeds.
+"""Corrupts the WAL and the Raft snapshots of modelled etcd members.
 
 The inspection must raise Corrupt or return the correct report. It may return the report of a shorter log only where
 etcd also does, which is when the end of the last segment is missing.
 """
 
-import os
 import random
 from collections import Counter
 
 import etcd_member_files as files
 import pytest
 from etcd_raft_model import ClusterModel
+from seeds import series
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file import wal
 from danube_raft.etcd_file.member_dir import inspect_member_dir
 
-SEED_COUNT = int(os.environ.get("WAL_SEEDS", "30"))
+SEEDS = series(6, long=150)
 TRIALS_PER_SEED = 15
 
 
@@ -127,7 +127,7 @@ DAMAGES = (
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_corrupt_wal_is_rejected_or_read_correctly(tmp_path, damage):
     is_rejected = Counter()
-    for seed in range(SEED_COUNT):
+    for seed in SEEDS:
         sample = Sample(seed, tmp_path)
         for trial in range(TRIALS_PER_SEED):
             sample.reset()
@@ -135,12 +135,12 @@ def test_corrupt_wal_is_rejected_or_read_correctly(tmp_path, damage):
             report = sample.inspect(sample.files)
             assert report in allowed_reports, f"seed {seed}, trial {trial}"
             is_rejected[report is None] += 1
-    assert is_rejected[damage is not tear_tail] > SEED_COUNT
+    assert is_rejected[damage is not tear_tail] > len(SEEDS)
 
 
 def test_arbitrary_record_with_valid_crc_raises_only_corrupt(tmp_path):
     is_rejected = Counter()
-    for seed in range(SEED_COUNT):
+    for seed in SEEDS:
         sample = Sample(seed, tmp_path)
         for _ in range(2 * TRIALS_PER_SEED):
             records = list(sample.records)
@@ -150,13 +150,13 @@ def test_arbitrary_record_with_valid_crc_raises_only_corrupt(tmp_path):
             data[offset : offset + sample.random.randrange(3)] = sample.random.randbytes(sample.random.randrange(3))
             records[position] = records[position]._replace(data=bytes(data))
             is_rejected[sample.inspect(files.wal_files(records)) is None] += 1
-    assert min(is_rejected[True], is_rejected[False]) > SEED_COUNT
+    assert min(is_rejected[True], is_rejected[False]) > len(SEEDS)
 
 
 def test_corrupt_raft_snapshot_never_changes_the_members(tmp_path):
     """The inspection falls back to an older snapshot, and derives the members from the entries after it."""
     is_rejected = Counter()
-    for seed in range(10 * SEED_COUNT):
+    for seed in series(60, long=1_500):
         sample = Sample(seed, tmp_path)
         if name := max(sample.snap_files.keys() - {"db"}, default=None):
             content = bytearray(sample.snap_files[name])

@@ -1,15 +1,15 @@
 """Checks `commit_offer.pml` exhaustively with Spin, and checks that removing any condition of the rule is detected.
 
-With `MODEL_LARGE=1`, larger bounds are checked too. `pytest -s` prints the number of states.
+With `--seeds`, larger bounds are checked too. `pytest -s` prints the number of states.
 """
 
-import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from seeds import is_long_run
 
 pytestmark = pytest.mark.needs_tools("spin", "cc")
 
@@ -37,7 +37,7 @@ CONTROLS = [
     ("OFFER_WITHOUT_QUORUM", "five_voters", "is_leader_complete"),
     ("NO_JOINT_CONSENSUS", "membership", "is_leader_complete"),
 ]
-CHECKED_BOUNDS = BOUNDS | LARGE_BOUNDS if os.environ.get("MODEL_LARGE") == "1" else BOUNDS
+CHECKED_BOUNDS = BOUNDS | LARGE_BOUNDS if is_long_run() else BOUNDS
 
 
 def run_verifier(directory, macros, optimization):

@@ -1,6 +1,6 @@
 """Three real nodes, with one fault at a time, while clients write, read and watch through all of them.
 
-Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster. A round waits until the cluster is healthy, injects the
+Each case runs one round per seed on one cluster. A round waits until the cluster is healthy, injects the
 fault, waits until writes are acknowledged again, removes the fault, and waits until every node accepts writes. By
 default, each `SMOKE_CASES` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
 `slow_fault_scenarios.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed
@@ -28,12 +28,12 @@ from history import UNCERTAIN, History
 from history_checks import Fault, check_history
 from real_cluster import RealCluster, hold_for
 from real_node import is_within_limit
+from seeds import is_long_run, series
 from slow_fault_scenarios import SLOW_SCENARIOS
 
 pytestmark = [pytest.mark.process]
 
-REQUESTED_ROUNDS = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
-ROUNDS = int(REQUESTED_ROUNDS or "1")
+ROUNDS = len(series(1, long=2))
 TABLE_PATH = os.environ.get("DANUBE_RAFT_TEST_TABLE")
 WAIT_S = 60
 LIMIT_S = 300
@@ -49,9 +49,7 @@ SMOKE_CASES = (
 """One case of each kind. The other cases differ only in the process that dies, which restarts the whole node, or in the
 direction of a partition, which the simulator covers. Restarts, transfers and new addresses have their own tests
 here."""
-SELECTED_CASES = (
-    {name: SCENARIOS[name] for name in SMOKE_CASES} if REQUESTED_ROUNDS is None else SCENARIOS | SLOW_SCENARIOS
-)
+SELECTED_CASES = SCENARIOS | SLOW_SCENARIOS if is_long_run() else {name: SCENARIOS[name] for name in SMOKE_CASES}
 
 
 class RecoveryTimes(NamedTuple):
@@ -136,7 +134,7 @@ def run_case(name, case, cluster):
     if case.next_write_max_s is not None:
         slowest_s = max(item.next_write for item in recovery_times)
         # The smoke cases share the machine with other tests. Requested rounds must meet the exact limit.
-        is_excused = REQUESTED_ROUNDS is None and is_within_limit(slowest_s, case.next_write_max_s)
+        is_excused = not is_long_run() and is_within_limit(slowest_s, case.next_write_max_s)
         assert slowest_s <= case.next_write_max_s or is_excused, recovery_times
 
 

@@ -1,24 +1,23 @@
 """A rolling restart of three nodes, as in an upgrade, while clients write and read through all of them.
 
 The restart also rotates the cluster key. No operation may fail, and a leader transfers leadership before it stops.
-`DANUBE_RAFT_TEST_ROUNDS=10` restarts each node ten times instead of once, and also checks the guaranteed latencies:
+`--seeds` restarts each node ten times instead of once, and also checks the guaranteed latencies:
 fewer than 1 in 1,000 operations take 300 ms or more, and none takes a second. `-s` prints the figures.
 """
 
-import os
 import threading
 import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
 from real_cluster import RealCluster
+from seeds import is_long_run, series
 
 from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
 
-REQUESTED_ROUNDS = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
-ROUNDS = int(REQUESTED_ROUNDS or "1")
+ROUNDS = len(series(1, long=10))
 CLIENTS = 8
-PACE_S = 0.02 if REQUESTED_ROUNDS else 0.1
+PACE_S = 0.02 if is_long_run() else 0.1
 """A client's pause before each write. The latency check needs many writes."""
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + 30 * ROUNDS, method="signal")]
@@ -69,7 +68,7 @@ def running_clients(cluster):
     delays_ms = sorted(delay for client in clients for delay in client.delays_ms)
     p999_ms, longest_ms = delays_ms[-1 - len(delays_ms) // 1000], delays_ms[-1]
     print(f"{len(delays_ms)} operations, p99.9: {p999_ms:.0f} ms, longest: {longest_ms:.0f} ms")
-    if REQUESTED_ROUNDS:
+    if is_long_run():
         assert p999_ms < 300
         assert longest_ms < 1_000
 

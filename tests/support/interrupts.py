@@ -1,7 +1,7 @@
 """Raises an exception at a chosen call or return, as a signal handler would, and counts what the process holds.
 
 By default, each call and return in the client is interrupted once for each place that calls its function, and a pair of
-interrupts starts only at a call. `INTERRUPT_ALL=1` interrupts every event, including those in loops and in libraries.
+interrupts starts only at a call. `--seeds` interrupts every event, including those in loops and in libraries.
 """
 
 import gc
@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from real_node import until
+from seeds import is_long_run
 
 import danube_raft
 
 PACKAGE = str(Path(danube_raft.__file__).parent / "client")
-IS_EXHAUSTIVE = os.environ.get("INTERRUPT_ALL") == "1"
 SECOND_INTERRUPT_MAX_GAP = 40
 """A second interrupt follows the first within this many calls and returns, which is the length of the cleanup code."""
 
@@ -90,7 +90,7 @@ class Interrupt:
             if index < self._gap:
                 return
         else:
-            point = index if IS_EXHAUSTIVE else self._locate(frame, event)
+            point = index if is_long_run() else self._locate(frame, event)
             if point is None or point in self._visited:
                 return
             self._visited.add(point)

@@ -1,10 +1,9 @@
 """`restore`, `history`, `export` and reads of the past on a real node, compared with a model after random writes.
 
-Each seed starts from an etcd snapshot, and migrates again at random times. RESTORE_SEEDS sets the number of seeds.
+Each seed starts from an etcd snapshot, and migrates again at random times.
 """
 
 import base64
-import os
 import random
 from contextlib import ExitStack
 from itertools import count, islice
@@ -14,6 +13,7 @@ from typing import NamedTuple
 import pytest
 from real_node import embedded_node, until
 from restore_model import TTL_S, Model, contents
+from seeds import series
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
@@ -22,7 +22,6 @@ from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 
-SEEDS = int(os.environ.get("RESTORE_SEEDS", "8"))
 STEPS = 100
 KEYS = (b"/a/1", b"/a/2", b"/a/2/x", "/a/ü".encode(), b"/b/1", b"/b/2")
 PREFIXES = (b"/", b"/", b"/a/", b"/b/")
@@ -309,7 +308,7 @@ class Scenario:
         assert was_undone == ("cannot be fully undone" not in result.out), "the warning about the undo"
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", series(8, long=40))
 def test_restore_history_and_export_commands_match_reference_model(run, tmp_path, monkeypatch, seed):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     scenario = Scenario(seed, run, tmp_path, monkeypatch)

@@ -1,15 +1,15 @@
-"""The web UI's API for whole folders and leases. FOLDER_SEEDS sets the number of seeds of the model tests."""
+"""The web UI's API for whole folders and leases."""
 
 import base64
 import gzip
 import json
-import os
 import random
 from itertools import islice
 
 import pytest
 from cluster_keys import ClusterKeys
 from real_node import embedded_node, until
+from seeds import series
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.operation import build_request
@@ -22,7 +22,7 @@ from danube_raft_cli.ui import dump_file, folder_delete, leases
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.bulk_write import CONFLICT_REASON
 
-SEEDS = range(int(os.environ.get("FOLDER_SEEDS", "8")))
+SEEDS = series(8, long=40)
 HOUR_MS = 3_600_000
 TTL = -1
 """Stands in the model for the private lease of a key with a TTL."""

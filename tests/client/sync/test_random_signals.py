@@ -1,11 +1,9 @@
 """Real signals interrupt random operations of the synchronous client, whose results are compared with a model.
 
 The seed fixes the operations and the timer's delays, but not the instruction at which a signal arrives.
-`INTERRUPT_SEEDS` sets the number of seeds.
 """
 
 import gc
-import os
 import random
 import signal
 import traceback
@@ -14,6 +12,7 @@ from collections import Counter
 import pytest
 from interrupts import Alarm, count_resources, is_building_traceback
 from real_node import until
+from seeds import series
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.sync import pool
@@ -138,7 +137,7 @@ def restore_handler():
     signal.signal(signal.SIGALRM, handler)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("INTERRUPT_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", series(1, long=20))
 def test_random_operations_interrupted_by_signals_match_reference_model(
     danube_node, monkeypatch, restore_handler, seed
 ):

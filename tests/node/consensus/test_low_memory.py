@@ -1,10 +1,10 @@
 """A store that fills the memory of a voter: the cluster rejects growth, and a delete makes room."""
 
-import os
 import random
 from itertools import count
 
 import pytest
+from seeds import series
 from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import MIB, Config
@@ -174,7 +174,7 @@ def test_oversized_quota_is_logged_once(caplog):
     assert caplog.text.count("the quota of 2048 MiB does not fit in the memory limit of 32 MiB (cgroup)") == 1
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("MEMORY_SEEDS", "4"))))
+@pytest.mark.parametrize("seed", series(4, long=20))
 def test_random_bursts_stay_within_capacity_and_match_model(seed):
     """Bursts reach all nodes in the same instant, so no heartbeat can intervene."""
     randomness, model, statuses = random.Random(seed), {}, set()

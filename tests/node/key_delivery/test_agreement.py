@@ -1,19 +1,18 @@
-"""The seeded model test of key agreement. `KEY_AGREEMENT_SEEDS` sets the number of seeds.
+"""The seeded model test of key agreement.
 
 The model runs the real `KeyAgreement`. Each request and each response is a separate step, so that any message can be
 delayed, also past the death of its sender or a restart of its receiver. TLS would prevent the latter.
 """
 
-import os
 import random
 
 import pytest
+from seeds import series
 
 from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.wire.credentials import encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted
 
-SEEDS = int(os.environ.get("KEY_AGREEMENT_SEEDS", "600"))
 FAULTY_STEPS = 600
 HEALING_STEPS_MAX = 20_000
 
@@ -133,7 +132,7 @@ def run_with_faults(seed, agreement_type=KeyAgreement):
 
 
 def test_nodes_converge_on_one_key_despite_crashes_and_wipes():
-    for seed in range(SEEDS):
+    for seed in series(600, long=5_000):
         run_with_faults(seed)
 
 
@@ -158,7 +157,7 @@ class _AgreementWithOnePass(KeyAgreement):
 @pytest.mark.parametrize("bug", [_AgreementThatKeepsItsTicket, _AgreementThatIgnoresTickets, _AgreementWithOnePass])
 def test_model_detects_a_weakened_protocol(bug):
     def run_all_seeds():
-        for seed in range(max(SEEDS, 600)):
+        for seed in range(600):
             run_with_faults(seed, bug)
 
     with pytest.raises(AssertionError, match="different keys"):

@@ -1,10 +1,10 @@
-"""Retention of the history by age and by revisions. `RETENTION_SEEDS` sets the number of seeds of the model test."""
+"""Retention of the history by age and by revisions."""
 
-import os
 import random
 from dataclasses import replace
 
 import pytest
+from seeds import series
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_node import SteppedNode
 
@@ -82,7 +82,7 @@ class RetentionModel:
         cluster.advance(rng.choice((1, 100, 700, 1_500)))
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RETENTION_SEEDS", "6"))))
+@pytest.mark.parametrize("seed", series(6, long=40))
 def test_retention_matches_model_under_faults(seed):
     model = RetentionModel(seed)
     cluster = model.cluster

@@ -1,18 +1,14 @@
-"""The protocol of the conversion in virtual time. `conversion_world.py` checks the invariants at every step.
-
-Set CONVERSION_SEEDS to run more seeds.
-"""
-
-import os
+"""The protocol of the conversion in virtual time. `conversion_world.py` checks the invariants at every step."""
 
 import pytest
 from conversion_world import ConversionWorld
+from seeds import series
 
 from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS, ConversionBootstrap
 from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
 from danube_raft.wire import codec
 
-SEEDS = range(int(os.environ.get("CONVERSION_SEEDS", "24")))
+SEEDS = series(24, long=200)
 FAULT_COUNT = 30
 LIMIT_MS = 60_000
 
