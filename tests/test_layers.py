@@ -1,8 +1,6 @@
-"""Structural rules for the source tree: import layers, size limits, docstrings and banned constructs."""
+"""The architecture: which module may import which, and the few constructs that ruff cannot ban."""
 
 import ast
-import re
-from collections import Counter
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -11,12 +9,6 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("danube_raft/**/*.py"), *ROOT.glob("cli/**/*.py")])
-TESTS = sorted(ROOT.glob("tests/**/*.py"))
-
-FILE_LINES_MAX = 600
-TEST_FILE_LINES_MAX = 800
-FUNCTION_LINES_MAX = 70
-BANNED_FILE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "misc"}
 
 BASE_PACKAGES = {"errors", "config", "wire", "version", "__init__"}
 MAY_IMPORT = {
@@ -59,8 +51,10 @@ CONTEXT_OWNERS = {
 
 
 @cache
-def parse_file(path):
-    return ast.parse(path.read_text())
+def _find_nodes(path):
+    """The nodes of the file's syntax tree that the rules examine."""
+    kinds = (ast.Import, ast.ImportFrom, ast.ExceptHandler, ast.Attribute)
+    return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, kinds)]
 
 
 def _package_of_file(path):
@@ -72,8 +66,8 @@ def _package_of_file(path):
     return parts[1].removesuffix(".py")
 
 
-def _imports(tree):
-    for node in ast.walk(tree):
+def _imports(path):
+    for node in _find_nodes(path):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -95,40 +89,59 @@ def _package_of_module(module):
     return parts[1] if len(parts) > 1 and parts[1] in known else "__init__"
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_imports_respect_package_layers(path):
-    package = _package_of_file(path)
-    for line, module in _imports(parse_file(path)):
-        target = _package_of_module(module)
-        assert target is None or target in MAY_IMPORT[package], f"{path}:{line} {package} may not import {module}"
-        if package in PURE_PACKAGES:
-            assert module.split(".")[0] not in IMPURE_MODULES, f"{path}:{line} the pure core imports {module}"
-        if module.split(".")[0] == "zmq" and package in ("node", "embed"):
-            name = str(path.relative_to(ROOT / "danube_raft"))
-            is_allowed = name.startswith("node/transport/") or name in CONTEXT_OWNERS
-            assert is_allowed, f"{path}:{line} sockets belong to node/transport/"
-        assert module.split(".")[0] != "pickle", f"{path}:{line} nothing is ever unpickled"
+def assert_no_import(is_forbidden):
+    """Fail with a list of all imports for which `is_forbidden(path, module)` is true."""
+    violations = [
+        f"{path.relative_to(ROOT)}:{line} imports {module}"
+        for path in SOURCES
+        for line, module in _imports(path)
+        if is_forbidden(path, module)
+    ]
+    assert not violations, "\n".join(violations)
 
 
-@pytest.mark.parametrize(
-    "path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda source_path: str(source_path.relative_to(ROOT))
-)
-def test_packages_of_different_node_processes_do_not_import_each_other(path):
-    name = str(path.relative_to(ROOT / "danube_raft"))
-    own_package = name.split("/")[1]
-    for line, module in _imports(parse_file(path)):
-        imported_package = module.removeprefix("danube_raft.node.").split(".")[0]
-        is_allowed = (
-            imported_package not in PROCESS_PACKAGES or imported_package == own_package or name in WIRING_MODULES
-        )
-        assert is_allowed, f"{path}:{line} {own_package} may not import {module}: send a message of wire/local.py"
+def _name_in_package(path):
+    return path.relative_to(ROOT).as_posix().removeprefix("danube_raft/")
+
+
+def test_imports_respect_package_layers():
+    assert_no_import(lambda path, module: _package_of_module(module) not in {None, *MAY_IMPORT[_package_of_file(path)]})
+
+
+def test_pure_core_imports_no_io_clock_or_random_source():
+    assert_no_import(
+        lambda path, module: _package_of_file(path) in PURE_PACKAGES and module.split(".")[0] in IMPURE_MODULES
+    )
+
+
+def test_node_uses_sockets_only_in_its_transport():
+    def is_forbidden(path, module):
+        name = _name_in_package(path)
+        may_use_sockets = not name.startswith("node/") or name.startswith("node/transport/") or name in CONTEXT_OWNERS
+        return module.split(".")[0] == "zmq" and not may_use_sockets
+
+    assert_no_import(is_forbidden)
+
+
+def test_nothing_is_unpickled():
+    assert_no_import(lambda path, module: module.split(".")[0] == "pickle")
+
+
+def test_packages_of_different_node_processes_do_not_import_each_other():
+    def is_forbidden(path, module):
+        name = _name_in_package(path)
+        if not name.startswith("node/") or name in WIRING_MODULES:
+            return False
+        return module.removeprefix("danube_raft.node.").split(".")[0] in PROCESS_PACKAGES - {name.split("/")[1]}
+
+    assert_no_import(is_forbidden)
 
 
 def _imported_modules(path):
     """The project's modules that this file imports, including imports in functions and for type checking."""
-    names = {_module(source) for source in SOURCES}
+    names = _module_names()
     imported = set()
-    for statement in ast.walk(parse_file(path)):
+    for statement in _find_nodes(path):
         if isinstance(statement, ast.ImportFrom):
             # Only the files of `cli/` import one another with a dot.
             package = path.relative_to(ROOT).parts[: -statement.level] if statement.level else ()
@@ -137,6 +150,11 @@ def _imported_modules(path):
                 member = f"{module}.{alias.name}"
                 imported.add(member if member in names else module)
     return imported & names
+
+
+@cache
+def _module_names():
+    return {_module(source) for source in SOURCES}
 
 
 def _module(path):
@@ -155,58 +173,14 @@ def test_modules_have_no_import_cycles():
     TopologicalSorter({_module(path): _imported_modules(path) for path in SOURCES}).prepare()
 
 
-def test_public_class_names_are_unique():
-    names = Counter(node.name for path in SOURCES for node in parse_file(path).body if isinstance(node, ast.ClassDef))
-    assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
-
-
-@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_files_and_functions_respect_size_limits(path):
-    text = path.read_text()
-    is_test = path in TESTS
-    limit = TEST_FILE_LINES_MAX if is_test else FILE_LINES_MAX
-    assert text.count("\n") <= limit, f"{path} has {text.count(chr(10))} lines: split it"
-    assert path.stem not in BANNED_FILE_NAMES, f"{path}: name the file after its subject"
-    for node in ast.walk(parse_file(path)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno is not None and not is_test:
-            size = node.end_lineno - node.lineno + 1
-            assert size <= FUNCTION_LINES_MAX, f"{path}:{node.lineno} {node.name} has {size} lines"
-
-
-@pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_modules_have_docstrings_and_no_todo_markers(path):
-    text = path.read_text()
-    tree = parse_file(path)
-    if text.strip():
-        assert ast.get_docstring(tree), f"{path} has no docstring"
-    unfinished = re.search(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK|NotImplemented" + r"Error)\b", text)
-    assert not unfinished, f"{path} has {unfinished and unfinished[0]}"
-
-
-@pytest.mark.parametrize("path", TESTS, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_tests_do_not_call_sleep(path):
-    for node in ast.walk(parse_file(path)):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "sleep":
-            pytest.fail(f"{path}:{node.lineno} sleeps")
-
-
-@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_public_classes_and_functions_have_docstrings(path):
-    tree = parse_file(path)
-    for node in tree.body:
-        if isinstance(node, ast.ClassDef | ast.FunctionDef) and not node.name.startswith("_"):
-            assert ast.get_docstring(node), f"{path}:{node.lineno} {node.name} has no docstring"
-
-
-@pytest.mark.parametrize("path", SOURCES, ids=lambda source_path: str(source_path.relative_to(ROOT)))
-def test_source_has_no_bare_or_broad_except(path):
-    """A bug is an AssertionError and is never caught; rocksdict alone raises a bare Exception, mapped in one place."""
-    for node in ast.walk(parse_file(path)):
-        if isinstance(node, ast.ExceptHandler):
-            assert node.type is not None, f"{path}:{node.lineno} bare except"
-            names = {n.id for n in ast.walk(node.type) if isinstance(n, ast.Name)}
-            broad_names = names & {"BaseException", "AssertionError"}
-            assert not broad_names, f"{path}:{node.lineno} catches {broad_names}"
+def test_source_never_catches_failed_assertion():
+    """A bug is an AssertionError and must stop the process. ruff rejects the broader handlers."""
+    assert [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in SOURCES
+        for node in _find_nodes(path)
+        if isinstance(node, ast.ExceptHandler) and node.type and "AssertionError" in ast.unparse(node.type)
+    ] == []
 
 
 def test_storage_avoids_pathlib_methods_that_hide_io_errors():
@@ -218,7 +192,7 @@ def test_storage_avoids_pathlib_methods_that_hide_io_errors():
     assert [
         f"{path.name}:{node.lineno}"
         for path in paths
-        for node in ast.walk(parse_file(path))
+        for node in _find_nodes(path)
         if isinstance(node, ast.Attribute) and node.attr in ("exists", "is_dir", "is_file", "is_symlink")
     ] == []
 

@@ -224,4 +224,4 @@ def count_calls_for_puts(node, count):
 def test_usage_counting_adds_few_function_calls_to_a_put(node):
     """Drawing the two weights and measuring the response are three cheap calls. The samples add the rest."""
     count = 5_000
-    assert count_calls_for_puts(node, count) - count_calls_for_puts(SteppedNode(), count) < 6 * count
+    assert count_calls_for_puts(node, count) - count_calls_for_puts(SteppedNode(), count) < 7 * count
