@@ -7,7 +7,6 @@ import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
-import hypothesis
 import pytest
 from ports import WORKER_PORTS
 
@@ -29,10 +28,6 @@ os.environ["DANUBE_RAFT_PROGRESS"] = "off"
 
 # The plugin's fixtures choose ports at random, and could take a port that another worker has chosen but not bound yet.
 pytest_plugin.FIRST_PORT, pytest_plugin.LAST_PORT = WORKER_PORTS.start, WORKER_PORTS.stop
-
-# Use the same examples in every run, and no deadline, because the machine may be busy.
-hypothesis.settings.register_profile("all", deadline=None, derandomize=True, database=None)
-hypothesis.settings.load_profile("all")
 
 
 COROUTINE_TIMEOUT_S = 180

@@ -7,8 +7,9 @@ import sys
 from contextlib import suppress
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from hypothesis_series import examples
 from real_node import until
 
 from danube_raft import (
@@ -256,7 +257,7 @@ def _tombstone(key, revision):
     return Record(key, None, 0, revision, 0, 0, 0, RAW)
 
 
-@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@examples(100, long=1_000)
 @given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
 def test_mirror_contents_match_dict_model(steps):
     """Compares the records, their order, their memory usage and the reported events."""

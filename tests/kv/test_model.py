@@ -7,9 +7,10 @@ heaps or generations. Two replicas run alongside it (see `tests/support/kv_drive
 from itertools import chain
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis_series import examples
 from kv_driver import CREDIT, NODE, WALL_MS, Driver, dump, normalize_keys, request
 
 from danube_raft.errors import (
@@ -648,12 +649,8 @@ class MachineVersusModel(RuleBasedStateMachine):
         assert dump(self.driver.machine) == dump(self.driver.twin)
 
 
-MachineVersusModel.TestCase.settings = settings(
-    max_examples=150,
-    stateful_step_count=50,
-    derandomize=True,
-    deadline=None,
-    suppress_health_check=list(HealthCheck),
+MachineVersusModel.TestCase.settings = examples(
+    150, long=1_000, stateful_step_count=50, suppress_health_check=list(HealthCheck)
 )
 TestMachineMatchesModel = MachineVersusModel.TestCase
 

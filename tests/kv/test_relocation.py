@@ -1,8 +1,9 @@
 """Restoring a backup: no client can mistake a response of the old cluster for a response of the new cluster."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from hypothesis_series import examples
 from kv_driver import Driver, dump, request
 from kv_replica import random_entries
 
@@ -37,7 +38,7 @@ def relocated_store(driver):
     return new_store
 
 
-@settings(max_examples=60, deadline=None)
+@examples(30, long=300)
 @given(seed=st.integers(0, 10_000), count=st.integers(0, 200))
 def test_restore_to_new_cluster_preserves_records_leases_and_sessions(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""

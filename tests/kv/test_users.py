@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from hypothesis_series import examples
 from kv_driver import Driver, code, dump
 from kv_snapshots import encode_snapshot
 
@@ -75,6 +76,7 @@ def test_permission_path_covers_its_key_and_descendants(path, covered, not_cover
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
 
 
+@examples(100, long=1_000)
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
 def test_range_is_granted_only_if_all_its_keys_are(path, key, start, end, prefix):
     effective_permissions = EffectivePermissions(read=(path,))

@@ -1,19 +1,23 @@
 """`scripts/mutants`: injects known bugs into copies of the source, and reports which test or seed catches each.
 
-Prints one line per mutant as it finishes, and totals at the end. Exit codes: 0 all mutants were caught; 1 at least one
-survived; 2 usage error, a stale or invalid mutant, or a failure of the unchanged product.
+First lists all stale mutants, and exits if there is one. Then prints one line per mutant as it finishes, and totals.
+Exit codes: 0 all mutants were caught; 1 at least one survived; 2 usage error, a stale or invalid mutant, or a
+failure of the unchanged product.
 """
 
 import argparse
 import signal
 import sys
+import tempfile
+import threading
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from tests.mutants.mutant import UNCHANGED, BadMutant, load, mutant_files
-from tests.mutants.trial import UNIT_TESTS, ChildProcesses, TrialOptions, run_trial
+from tests.mutants.mutant import UNCHANGED, BadMutant, check_applies, copy_checkout, load, mutant_files
+from tests.mutants.trial import UNIT_TESTS, ChildProcesses, TrialOptions, find_missing_catchers, run_control, run_trial
 
 POLL_INTERVAL_S = 0.5
 DEFAULT_JOBS = 2
@@ -21,26 +25,37 @@ DEFAULT_JOBS = 2
 
 def main(arguments=None):
     parsed_args = _parse_arguments(arguments)
+    children = ChildProcesses()
+    # Terminating this command also terminates its trials.
+    signal.signal(signal.SIGTERM, _raise_interrupt)
     try:
-        mutants = _select_mutants(parsed_args.names)
+        mutants = _load_current_mutants(_select_files(parsed_args.names), children)
+        if parsed_args.check:
+            _print_line(f"{len(mutants)} mutants: none is stale")
+            return 0
         options = TrialOptions(
             () if parsed_args.only == "simulator" else tuple(parsed_args.tests or UNIT_TESTS),
             0 if parsed_args.only == "unit" else parsed_args.seeds,
             parsed_args.seed,
         )
-        return _report_totals(_run_trials(mutants, options, parsed_args.jobs))
+        trial_functions = [] if parsed_args.names else [partial(run_control, mutants, options)]
+        trial_functions += [partial(run_trial, mutant, options) for mutant in mutants]
+        with tempfile.TemporaryDirectory(prefix="mutants-", ignore_cleanup_errors=True) as directory:
+            return _report_totals(_run_trials(trial_functions, parsed_args.jobs, Path(directory), children))
     except BadMutant as error:
         sys.stderr.write(f"error: {error}\n")
         return 2
     except KeyboardInterrupt:
         return 130
+    finally:
+        children.kill()
 
 
 def _parse_arguments(arguments):
     parser = argparse.ArgumentParser(
         prog="scripts/mutants",
         description="Inject known bugs into copies of the source, one at a time. The unit tests or the simulator must "
-        "catch each one. Without a NAME, the unchanged product is also tested, and must pass.",
+        "catch each one. Without a NAME, the unchanged product must also pass the tests that catch them.",
     )
     parser.add_argument(
         "names",
@@ -61,6 +76,7 @@ def _parse_arguments(arguments):
         metavar="N",
         help="first seed (default: the recorded seed of a mutant, then from 1)",
     )
+    parser.add_argument("--check", action="store_true", help="only list the stale mutants, which takes seconds")
     parser.add_argument("--only", choices=("unit", "simulator"), help="run only the unit tests or only the simulator")
     parser.add_argument(
         "--tests", action="append", metavar="PATH", help=f"unit tests to run instead of {' and '.join(UNIT_TESTS)}"
@@ -78,44 +94,68 @@ def _parse_arguments(arguments):
     return parsed_args
 
 
-def _select_mutants(names):
-    """The named mutants. Without names, all mutants and the unchanged product."""
+def _select_files(names):
+    """The files of the named mutants, or of all mutants."""
     paths_by_name = {path.stem: path for path in mutant_files()}
-    if not names:
-        mutants = [load(path) for path in paths_by_name.values()]
-        extra_tests = dict.fromkeys(test for mutant in mutants for test in mutant.tests)
-        return [UNCHANGED._replace(tests=tuple(extra_tests)), *mutants]
     selected = []
     for name in names:
         if name.endswith(".toml"):
-            selected.append(load(Path(name)))
+            selected.append(Path(name))
             continue
         matching_paths = [path for stem, path in paths_by_name.items() if name in (stem, stem.split("-")[0])]
         if not matching_paths:
             raise BadMutant(f"unknown mutant {name}; choose from: {', '.join(paths_by_name)}")
-        selected += [load(path) for path in matching_paths]
-    return selected
+        selected += matching_paths
+    return selected or list(paths_by_name.values())
 
 
-def _run_trials(mutants, options, jobs):
-    children = ChildProcesses()
-    verdicts = []
-    # Terminating this command also terminates its trials.
-    signal.signal(signal.SIGTERM, _raise_interrupt)
+def _load_current_mutants(paths, children):
+    """Load the mutants. Raises one BadMutant that lists all invalid and stale ones."""
+    mutants, problems = [], []
+    for path in paths:
+        try:
+            mutants.append(load(path))
+            check_applies(mutants[-1])
+        except BadMutant as error:
+            problems.append(str(error))
+    problems += find_missing_catchers(mutants, children)
+    if problems:
+        raise BadMutant("\nerror: ".join(problems))
+    return mutants
+
+
+def _run_trials(trial_functions, jobs, scratch_dir, children):
+    """Call each function with a copy of the checkout. Each thread has its own copy.
+
+    Raises BadMutant after the last trial, if any trial has raised it.
+    """
+    verdicts, problems = [], []
+
+    def run_in_copy(trial_function):
+        copy_dir = scratch_dir / str(threading.get_ident())
+        if not copy_dir.exists():
+            copy_dir.mkdir()
+            copy_checkout(copy_dir)
+        return trial_function(copy_dir, children)
+
     pool = ThreadPoolExecutor(jobs)
     try:
         with _defer_interrupts():
-            trials = {pool.submit(run_trial, mutant, options, children) for mutant in mutants}
+            trials = {pool.submit(run_in_copy, trial_function) for trial_function in trial_functions}
         while trials:
             # Wait with a timeout, because a signal delivered to another thread does not wake this thread.
             finished, trials = wait(trials, POLL_INTERVAL_S, FIRST_COMPLETED)
             for future in finished:
-                verdict = future.result()
-                verdicts.append(verdict)
-                _print_line(verdict.describe())
+                try:
+                    verdicts.append(future.result())
+                    _print_line(verdicts[-1].describe())
+                except BadMutant as error:
+                    problems.append(str(error))
     finally:
         children.kill()
         pool.shutdown(cancel_futures=True)
+    if problems:
+        raise BadMutant("\nerror: ".join(problems))
     return verdicts
 
 

@@ -14,11 +14,13 @@ fault, and specifies the text replacements:
 
 A file's name starts with a unique number, such as `13b`, which selects the mutant in `scripts/mutants`.
 
-The checkout is never modified. Changes are applied to a copy that contains everything the tests need.
+The checkout is never modified. Changes are applied to a copy that contains everything the tests need. Trials reuse a
+copy, so that Python compiles only the mutated files again.
 """
 
 import shutil
 import tomllib
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,6 +28,8 @@ ROOT = Path(__file__).parent.parent.parent
 BUGS_DIR = Path(__file__).parent / "bugs"
 
 COPIED_PATHS = ("danube_raft", "cli", "tests", "pyproject.toml")
+MUTABLE_PATHS = ("danube_raft/", "cli/", "tests/simulator/memory_")
+"""A mutant may change only the product and its in-memory twins."""
 
 
 class BadMutant(Exception):
@@ -48,6 +52,12 @@ class Mutant(NamedTuple):
     changes: tuple[Change, ...]
     tests: tuple[str, ...]
     caught_by: str = ""
+
+    @property
+    def catching_seed(self):
+        """The number in `caught_by`, or None if it names no seed."""
+        kind, _, seed = self.caught_by.partition(" ")
+        return int(seed) if kind == "seed" and seed.isdigit() else None
 
 
 UNCHANGED = Mutant("unchanged", "None. The unchanged product must pass.", (), ())
@@ -82,6 +92,8 @@ def _validation_error(mutant):
         return "`fault` is not a sentence"
     if not mutant.changes:
         return "it changes nothing"
+    if foreign_files := [change.file for change in mutant.changes if not change.file.startswith(MUTABLE_PATHS)]:
+        return f"{foreign_files[0]} is not part of the product"
     unchanged_files = [change.file for change in mutant.changes if change.old == change.new]
     return f"the change of {unchanged_files[0]} changes nothing" if unchanged_files else ""
 
@@ -103,14 +115,46 @@ def mutated_sources(mutant, root):
     return texts
 
 
-def make_mutated_copy(mutant, copy_dir):
-    """Copy the source and the tests into the empty directory `copy`, and apply the mutant. Raises BadMutant."""
+def check_applies(mutant):
+    """Raise BadMutant unless the mutant applies to the checkout, compiles, and names existing files in `tests`."""
+    for file, text in mutated_sources(mutant, ROOT).items():
+        try:
+            compile(text, file, "exec")
+        except SyntaxError as error:
+            raise BadMutant(f"{mutant.name}: its new text does not compile: {error}") from error
+    for test in mutant.tests:
+        if not (ROOT / test).is_file():
+            raise BadMutant(f"{mutant.name}: `tests` names {test}, which does not exist")
+
+
+def copy_checkout(copy_dir):
+    """Copy the source, the tests and their bytecode into the empty directory `copy_dir`."""
     for name in COPIED_PATHS:
         if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, copy_dir / name, ignore=shutil.ignore_patterns("__pycache__"))
+            # The bytecode that pytest writes contains the path of the checkout.
+            shutil.copytree(ROOT / name, copy_dir / name, ignore=shutil.ignore_patterns("*-pytest-*.pyc", "bugs"))
         else:
             shutil.copy(ROOT / name, copy_dir / name)
     # The command line package is installed under a different name from its directory.
     (copy_dir / "danube_raft_cli").symlink_to("cli")
-    for file, text in mutated_sources(mutant, copy_dir).items():
-        (copy_dir / file).write_text(text)
+
+
+@contextmanager
+def applied(mutant, copy_dir):
+    """Apply the mutant to the copy for the duration of the block. Raises BadMutant."""
+    mutated_texts = mutated_sources(mutant, copy_dir)
+    original_texts = {file: (copy_dir / file).read_text() for file in mutated_texts}
+    try:
+        _write_sources(mutated_texts, copy_dir)
+        yield
+    finally:
+        _write_sources(original_texts, copy_dir)
+
+
+def _write_sources(texts, copy_dir):
+    for file, text in texts.items():
+        path = copy_dir / file
+        path.write_text(text)
+        # Python would accept old bytecode if the file has the same size and was modified in the same second.
+        for bytecode in path.parent.glob(f"__pycache__/{path.stem}.*"):
+            bytecode.unlink()

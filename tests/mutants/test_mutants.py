@@ -1,11 +1,13 @@
-"""Every mutant applies to the current source, and the runner distinguishes caught mutants from survivors.
+"""The runner of `scripts/mutants` is trustworthy: it reports SURVIVED for an equivalent mutant, and counts neither a
+stale mutant nor a broken product as a success.
 
-Checking that each mutant is caught takes half an hour, and is the job of `scripts/mutants`. These tests check only that
-the mutants load, apply and compile, and that the runner is trustworthy: it reports SURVIVED for an equivalent mutant,
-and counts neither a stale mutant nor a broken product as a success.
+These tests use a tiny checkout of their own, so no change to the product fails them. `scripts/mutants --check` finds
+the mutants that such a change has made stale.
 """
 
+import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,27 +16,47 @@ import psutil
 import pytest
 
 from tests.mutants import trial
-from tests.mutants.mutant import ROOT, BadMutant, Change, Mutant, load, mutant_files, mutated_sources
+from tests.mutants.mutant import ROOT, BadMutant, Change, Mutant, applied, load, mutant_files, mutated_sources
 from tests.mutants.trial import ChildProcesses, TrialOptions, Verdict, reject_if_stale, run_trial
 
-COMMAND = [sys.executable, "-m", "tests.mutants"]
-LIMIT_S = 600
+COMMAND = [sys.executable, "-m", "tests.mutants", "--jobs", "1"]
+ENVIRONMENT = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+LIMIT_S = 120
 MIN_MUTANTS = 25
-QUORUM_FILE = "danube_raft/raft/quorum.py"
+QUORUM_FILE = "danube_raft/quorum.py"
 QUORUM_TESTS = "tests/raft/test_quorum.py"
-MAJORITY_LINE = "    majority = len(voters) // 2 + 1\n"
+CATCHER = f"{QUORUM_TESTS}::test_majority"
+MAJORITY = "count // 2 + 1"
+ENDLESS_LOOP = "any(False for _ in iter(int, 1))"
+CHECKOUT_FILES = {
+    "pyproject.toml": "",
+    "cli/__init__.py": "",
+    "danube_raft/__init__.py": "",
+    QUORUM_FILE: f"def majority(count):\n    return {MAJORITY}\n",
+    QUORUM_TESTS: "from danube_raft.quorum import majority\ndef test_majority(): assert majority(4) == 3\n",
+    "tests/kv/test_other.py": "def test_other(): pass\n",
+    "tests/simulator/settings.py": "Options = int\n",
+    "tests/simulator/run.py": "from danube_raft.quorum import majority\n"
+    "def simulate(seed): assert 2 * majority(seed) > seed, 'two quorums'\n",
+}
 
-pytestmark = pytest.mark.timeout(LIMIT_S)
+
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    for name, value in ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+    ignored = shutil.ignore_patterns("bugs", "test_*", "__pycache__")
+    shutil.copytree(ROOT / "tests/mutants", tmp_path / "tests/mutants", ignore=ignored)
+    (tmp_path / "tests/mutants/bugs/area").mkdir(parents=True)
+    for name, text in CHECKOUT_FILES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    return tmp_path
 
 
-def run_command(*arguments):
+def run_command(checkout, *arguments):
     with subprocess.Popen(
-        [*COMMAND, "--jobs", "1", *arguments],
-        cwd=ROOT,
-        env={},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
+        [*COMMAND, *arguments], cwd=checkout, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as command:
         try:
             outputs = command.communicate(timeout=LIMIT_S)
@@ -46,40 +68,17 @@ def run_command(*arguments):
 
 
 def majority_mutant(new):
-    """A mutant that replaces the line that computes the majority with `new`."""
-    return Mutant("planted", "Planted by a test.", (Change(QUORUM_FILE, MAJORITY_LINE, new),), ())
+    """A mutant that replaces the expression of the majority with `new`."""
+    return Mutant("planted", "Planted by a test.", (Change(QUORUM_FILE, MAJORITY, new),), ())
 
 
-def write_mutant(directory, new, old=MAJORITY_LINE):
-    path = directory / "planted.toml"
-    change = f"file = {QUORUM_FILE!r}\nold = '''\n{old}'''\nnew = '''\n{new}'''\n"
-    path.write_text(f"fault = 'Planted by a test.'\n[[change]]\n{change}")
-    return str(path)
+def write_mutant(checkout, name, new, old=MAJORITY, **fields):
+    lines = ["fault = 'Planted by a test.'", *(f"{field} = {value!r}" for field, value in fields.items())]
+    lines += ["[[change]]", f"file = {QUORUM_FILE!r}", f"old = {old!r}", f"new = {new!r}"]
+    (checkout / f"tests/mutants/bugs/area/{name}.toml").write_text("\n".join(lines))
 
 
 # ---------------------------------------------------------------- the files
-
-
-@pytest.mark.parametrize("path", mutant_files(), ids=lambda path: path.stem)
-def test_mutant_applies_to_source_and_compiles(path):
-    mutant = load(path)
-    for file, text in mutated_sources(mutant, ROOT).items():
-        is_fake = file.startswith("tests/simulator/memory_")
-        assert is_fake or file.startswith(("danube_raft/", "cli/")), "a mutant may change only the product or its fakes"
-        compile(text, file, "exec")
-    assert all((ROOT / test).is_file() for test in mutant.tests)
-
-
-def test_each_mutant_names_existing_test_or_seed_that_catches_it():
-    """Collects the tests, because `caught_by` may include the ID of a parameter set."""
-    mutants = [load(path) for path in mutant_files()]
-    test_ids = {mutant.name: mutant.caught_by for mutant in mutants if not re.fullmatch(r"seed \d+", mutant.caught_by)}
-    files = {test_id.partition("::")[0] for test_id in test_ids.values()}
-    command = [sys.executable, "-m", "pytest", "--collect-only", *(file for file in files if (ROOT / file).is_file())]
-    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    collected_tests = set(output.splitlines())
-    collected_tests |= {test_id.partition("[")[0] for test_id in collected_tests}
-    assert {name: test_id for name, test_id in test_ids.items() if test_id not in collected_tests} == {}
 
 
 def test_mutants_are_distinct_and_have_unique_numbers():
@@ -89,6 +88,7 @@ def test_mutants_are_distinct_and_have_unique_numbers():
         assert re.match(r"\d{2,3}[b-z]?-[a-z0-9-]+$", mutant.name), mutant.name
     numbers = [mutant.name.split("-")[0] for mutant in mutants]
     assert len(set(numbers)) == len(numbers), "two mutants have the same number"
+    assert all(mutant.caught_by for mutant in mutants)
     assert len({mutant.changes for mutant in mutants}) == len(mutants)
 
 
@@ -96,11 +96,12 @@ def test_mutants_are_distinct_and_have_unique_numbers():
     ("text", "message"),
     [
         ("fault = 'F.'", "change"),
-        ("fault = 'F'\n[[change]]\nfile = 'f'\nold = 'a'\nnew = 'b'", "not a sentence"),
+        ("fault = 'F'\n[[change]]\nfile = 'cli/f'\nold = 'a'\nnew = 'b'", "not a sentence"),
         ("fault = 'F.'\nchange = []", "changes nothing"),
-        ("fault = 'F.'\n[[change]]\nfile = 'f'\nold = 'a'\nnew = 'a'", "changes nothing"),
-        ("fault = 'F.'\n[[change]]\nfile = 'f'\nold = 'a'", "new"),
-        ("fault = 'F.'\nlevel = 1\n[[change]]\nfile = 'f'\nold = 'a'\nnew = 'b'", "level"),
+        ("fault = 'F.'\n[[change]]\nfile = 'cli/f'\nold = 'a'\nnew = 'a'", "changes nothing"),
+        ("fault = 'F.'\n[[change]]\nfile = 'cli/f'\nold = 'a'", "new"),
+        ("fault = 'F.'\nlevel = 1\n[[change]]\nfile = 'cli/f'\nold = 'a'\nnew = 'b'", "level"),
+        ("fault = 'F.'\n[[change]]\nfile = 'tests/f'\nold = 'a'\nnew = 'b'", "not part of the product"),
         ("fault = ", "Invalid value"),
     ],
 )
@@ -111,62 +112,90 @@ def test_invalid_mutant_file_is_rejected(tmp_path, text, message):
         load(path)
 
 
-@pytest.mark.parametrize("old", ["no such text", "voters"])
-def test_mutation_is_rejected_unless_its_text_matches_exactly_once(old):
+@pytest.mark.parametrize("old", ["no such text", "count"])
+def test_mutation_is_rejected_unless_its_text_matches_exactly_once(checkout, old):
     with pytest.raises(BadMutant, match="times in"):
-        mutated_sources(majority_mutant("")._replace(changes=(Change(QUORUM_FILE, old, ""),)), ROOT)
+        mutated_sources(majority_mutant("")._replace(changes=(Change(QUORUM_FILE, old, ""),)), checkout)
+
+
+def test_neither_mutated_nor_restored_file_runs_from_old_bytecode(checkout):
+    """Both texts have the same size and the same time of modification."""
+    path = checkout / QUORUM_FILE
+
+    def compute_majority():
+        os.utime(path, (1, 1))
+        code = "from danube_raft.quorum import majority; print(majority(4))"
+        return int(ChildProcesses().run(["-c", code], checkout, LIMIT_S)[1])
+
+    assert compute_majority() == 3
+    with applied(majority_mutant("count // 2 + 0"), checkout):
+        assert compute_majority() == 2
+    assert compute_majority() == 3
 
 
 # ---------------------------------------------------------------- the command
 
 
-def test_runner_reports_the_test_that_caught_a_mutant():
-    result = run_command("20-half-is-a-majority-of-votes", "--only", "unit", "--tests", QUORUM_TESTS)
+@pytest.mark.slow
+def test_runner_reports_what_caught_each_mutant(checkout):
+    write_mutant(checkout, "10-half", "count // 2 + 0", caught_by=CATCHER)
+    write_mutant(checkout, "11-one", "1", caught_by="seed 7")
+    write_mutant(checkout, "12-three", "3", caught_by="seed 1")
+    result = run_command(checkout)
     assert result.returncode == 0, result.stdout + result.stderr
-    first, last = result.stdout.splitlines()
-    assert first.startswith(
-        "20-half-is-a-majority-of-votes: caught by tests/raft/test_quorum.py::test_vote_tally_matches_brute_force"
-    )
-    assert last == "1 mutants: 1 caught by unit tests, 0 by the simulator, 0 survived"
+    assert sorted(result.stdout.splitlines()) == [
+        f"10-half: caught by {CATCHER}",
+        "11-one: caught by seed 7: AssertionError: two quorums",
+        f"12-three: caught by seed 6: AssertionError: two quorums{trial.MISSED_NOTE}",
+        "3 mutants: 1 caught by unit tests, 2 by the simulator, 0 survived",
+        "the unchanged product: passes",
+    ]
 
 
-def test_equivalent_mutant_survives_and_runner_exits_with_1(tmp_path):
-    """The change preserves behaviour, so the unit tests and one simulated run both pass."""
-    equivalent = write_mutant(tmp_path, "    majority = 1 + len(voters) // 2\n")
-    result = run_command(equivalent, "--seeds", "1", "--tests", QUORUM_TESTS)
+@pytest.mark.slow
+def test_equivalent_mutant_survives_and_runner_exits_with_1(checkout):
+    write_mutant(checkout, "10-equivalent", "1 + count // 2")
+    result = run_command(checkout, "10")
     assert result.returncode == 1, result.stdout + result.stderr
     assert result.stdout.splitlines() == [
-        "planted: SURVIVED",
+        "10-equivalent: SURVIVED",
         "1 mutants: 0 caught by unit tests, 0 by the simulator, 1 survived",
     ]
 
 
-def test_broken_mutant_makes_runner_exit_with_2(tmp_path):
-    result = run_command(write_mutant(tmp_path, "    majority = \n"), "--only", "unit", "--tests", QUORUM_TESTS)
+@pytest.mark.slow
+def test_failure_of_unchanged_product_makes_runner_exit_with_2(checkout):
+    (checkout / QUORUM_TESTS).write_text("def test_majority(): assert False\n")
+    write_mutant(checkout, "10-equivalent", "1 + count // 2", caught_by=CATCHER)
+    result = run_command(checkout)
+    assert result.returncode == 2
+    assert f"the unchanged product: FAILS {CATCHER}" in result.stdout
+
+
+@pytest.mark.slow
+def test_mutant_that_prevents_collection_makes_runner_exit_with_2(checkout):
+    write_mutant(checkout, "10-broken", "def other(", "def majority(")
+    result = run_command(checkout, "10")
     assert (result.returncode, result.stdout) == (2, "")
     assert "tests cannot be run" in result.stderr
-    result = run_command(write_mutant(tmp_path, "", "this is not there\n"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [[], ["--check"]])
+def test_runner_lists_all_stale_mutants_before_any_trial(checkout, arguments):
+    write_mutant(checkout, "10-current", "1", caught_by=CATCHER)
+    write_mutant(checkout, "11-old-text", "1", old="this is not there")
+    write_mutant(checkout, "12-new-text", "1 +")
+    write_mutant(checkout, "13-catcher", "1", caught_by=f"{CATCHER}[1]")
+    write_mutant(checkout, "14-tests", "1", tests=["tests/test_moved.py"])
+    result = run_command(checkout, *arguments)
     assert (result.returncode, result.stdout) == (2, "")
-    assert "0 times in danube_raft/raft/quorum.py" in result.stderr
+    assert sorted(re.findall(r"^error: (\d+)-", result.stderr, re.MULTILINE)) == ["11", "12", "13", "14"]
 
 
-@pytest.fixture
-def _interruptible():
-    """Restore the SIGINT handler. A shell's background job ignores SIGINT, and children would inherit that."""
-    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, previous_handler)
-
-
-@pytest.mark.usefixtures("_interruptible")
-def test_ctrl_c_kills_running_mutant_trials(tmp_path):
-    looping_mutant = write_mutant(tmp_path, "    while True:\n        majority = 1\n")
-    with subprocess.Popen(
-        [*COMMAND, looping_mutant, "--only", "unit", "--tests", QUORUM_TESTS],
-        cwd=ROOT,
-        env={},
-        stderr=subprocess.PIPE,
-    ) as command:
+def test_ctrl_c_kills_running_mutant_trials(checkout):
+    write_mutant(checkout, "10-loop", ENDLESS_LOOP)
+    with subprocess.Popen([*COMMAND, "10"], cwd=checkout, env=ENVIRONMENT, stderr=subprocess.PIPE) as command:
         runner = psutil.Process(command.pid)
         children = []
         while not children:
@@ -184,9 +213,9 @@ def test_ctrl_c_kills_running_mutant_trials(tmp_path):
 
 
 @pytest.mark.parametrize("options", [TrialOptions((QUORUM_TESTS,), 0), TrialOptions((), 1)], ids=["unit", "simulator"])
-def test_stale_mutant_is_an_error_and_does_not_count_as_caught(options):
+def test_stale_mutant_is_an_error_and_does_not_count_as_caught(checkout, options):
     with pytest.raises(BadMutant, match="stale: name 'former_name' is not defined"):
-        run_trial(majority_mutant("    majority = len(former_name) // 2\n"), options, ChildProcesses())
+        run_trial(majority_mutant("former_name // 2"), options, checkout, ChildProcesses())
 
 
 @pytest.mark.parametrize(
@@ -212,13 +241,14 @@ def test_attribute_error_on_none_does_not_make_mutant_stale():
     reject_if_stale(majority_mutant("leader.term"), "AttributeError: 'NoneType' object has no attribute 'term'")
 
 
-def test_mutant_that_hangs_counts_as_caught(monkeypatch):
+@pytest.mark.slow
+def test_mutant_that_hangs_counts_as_caught(checkout, monkeypatch):
     monkeypatch.setattr(trial, "SEED_LIMIT_S", 1)
     monkeypatch.setattr(trial, "UNIT_LIMIT_S", 1.5)
-    looping_mutant = majority_mutant("    while True:\n        majority = 1\n")
-    assert run_trial(looping_mutant, TrialOptions((), 15), ChildProcesses()) == Verdict(
+    looping_mutant = majority_mutant(ENDLESS_LOOP)
+    assert run_trial(looping_mutant, TrialOptions((), 15), checkout, ChildProcesses()) == Verdict(
         looping_mutant, "simulator", "seed 1: SeedTimeout: timed out"
     )
-    verdict = run_trial(looping_mutant, TrialOptions((QUORUM_TESTS,), 0), ChildProcesses())
+    verdict = run_trial(looping_mutant, TrialOptions((QUORUM_TESTS,), 0), checkout, ChildProcesses())
     assert verdict.stage == "unit"
     assert verdict.detail.endswith("which timed out")

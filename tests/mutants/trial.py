@@ -6,6 +6,7 @@
 - If the tests cannot be collected, the trial proves nothing and raises `BadMutant`. A mutant must import and start.
 - A stale mutant, whose text uses a name that the source no longer has, also raises `BadMutant`. It fails every test
   that reaches it, whether or not that test would detect its bug.
+- The test or seed in `caught_by` runs first. For most mutants, nothing else runs.
 - Results are reproducible, because hash order and Hypothesis are seeded.
 - `ChildProcesses.kill` immediately kills all trial processes and their descendants.
 """
@@ -18,13 +19,17 @@ import resource
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
-from pathlib import Path
 from typing import NamedTuple
 
-from tests.mutants.mutant import UNCHANGED, BadMutant, Mutant, make_mutated_copy
+from tests.mutants.mutant import ROOT, UNCHANGED, BadMutant, Mutant, applied
 
+PYTEST = ("-m", "pytest", "--assert=plain", "-p", "no:xdist", "-p", "no:hypothesispytest")
+"""A trial needs neither detailed assertion messages nor these plugins, which cost more time than most tests."""
+NO_TESTS_COLLECTED = 5
+BYTECODE_VARIABLES = ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX")
+"""Trials need bytecode, and in the directories from which `applied` deletes it."""
+MISSED_NOTE = " (not by its `caught_by`, which needs an update)"
 UNIT_TESTS = ("tests/raft", "tests/kv")
 TIMING_TEST = "tests/raft/test_core.py::test_proposal_stays_within_cpu_budget"
 """This test measures time, which is unreliable while other trials run, so it is skipped."""
@@ -106,10 +111,10 @@ class ChildProcesses:
 
     def _start(self, arguments, copy_dir):
         environment = {
-            **os.environ,
+            **{name: value for name, value in os.environ.items() if name not in BYTECODE_VARIABLES},
             "PYTHONPATH": str(copy_dir),
             "PYTHONHASHSEED": "1",
-            "PYTHONDONTWRITEBYTECODE": "1",
+            "SKIP_SHRINKING": "1",
         }
         with self._lock:
             if self._stopped:
@@ -142,36 +147,62 @@ def _kill_process_group(child):
         os.killpg(child.pid, signal.SIGKILL)
 
 
-def run_trial(mutant, options, children):
+def run_trial(mutant, options, copy_dir, children):
     """Run the unit tests and the simulator on the mutant. Raises BadMutant or TrialCancelled."""
-    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
-        copy_dir = Path(directory)
-        make_mutated_copy(mutant, copy_dir)
-        if verdict := _run_recorded_catcher(mutant, options, copy_dir, children):
-            return verdict
-        if options.tests:
-            failure_detail = _run_unit_tests(
-                mutant, tuple(dict.fromkeys((*mutant.tests, *options.tests))), copy_dir, children
-            )
-            if failure_detail:
-                return Verdict(mutant, "unit", failure_detail)
-        if options.seeds:
-            failure_detail = _run_simulator(mutant, options.seeds, copy_dir, children, options.first_seed or 1)
-            if failure_detail:
-                return Verdict(mutant, "simulator", failure_detail)
+    with applied(mutant, copy_dir):
+        seed = mutant.catching_seed
+        note = ""
+        if seed is None:
+            if mutant.caught_by and options.tests:
+                if detail := _run_unit_tests(mutant, (mutant.caught_by,), copy_dir, children):
+                    return Verdict(mutant, "unit", detail)
+                note = MISSED_NOTE
+        elif options.seeds and options.first_seed is None:
+            if detail := _run_simulator(mutant, 1, copy_dir, children, seed):
+                return Verdict(mutant, "simulator", detail)
+            note = MISSED_NOTE
+        if options.tests and (detail := _run_unit_tests(mutant, (*mutant.tests, *options.tests), copy_dir, children)):
+            return Verdict(mutant, "unit", detail + note)
+        first_seed = options.first_seed or 1
+        if options.seeds and (detail := _run_simulator(mutant, options.seeds, copy_dir, children, first_seed)):
+            return Verdict(mutant, "simulator", detail + note)
     return Verdict(mutant, "", "")
 
 
-def _run_recorded_catcher(mutant, options, copy_dir, children):
-    """First try the test or seed that caught the mutant before, which takes only seconds."""
-    kind, _, seed = mutant.caught_by.partition(" ")
-    if kind == "seed" and options.seeds and options.first_seed is None:
-        failure_detail = _run_simulator(mutant, 1, copy_dir, children, int(seed))
-        return Verdict(mutant, "simulator", failure_detail) if failure_detail else None
-    if kind.startswith("tests/") and options.tests:
-        failure_detail = _run_unit_tests(mutant, (mutant.caught_by,), copy_dir, children)
-        return Verdict(mutant, "unit", failure_detail) if failure_detail else None
-    return None
+def run_control(mutants, options, copy_dir, children):
+    """Run the unchanged product against the tests and seeds in the `caught_by` of the mutants."""
+    tests = _catching_tests(mutants)
+    if options.tests and tests and (detail := _run_unit_tests(UNCHANGED, tests, copy_dir, children)):
+        return Verdict(UNCHANGED, "unit", detail)
+    for seed in sorted({mutant.catching_seed for mutant in mutants} - {None}):
+        if options.seeds and (detail := _run_simulator(UNCHANGED, 1, copy_dir, children, seed)):
+            return Verdict(UNCHANGED, "simulator", detail)
+    return Verdict(UNCHANGED, "", "")
+
+
+def _catching_tests(mutants):
+    return sorted({mutant.caught_by for mutant in mutants if mutant.caught_by and mutant.catching_seed is None})
+
+
+def find_missing_catchers(mutants, children):
+    """A message for each mutant whose `caught_by` names no test of the short series. Raises BadMutant.
+
+    The tests are collected, because `caught_by` may include the ID of a parameter set.
+    """
+    missing_tests = set(_catching_tests(mutants))
+    files = {test.partition("::")[0] for test in missing_tests}
+    if existing_files := sorted(file for file in files if (ROOT / file).is_file()):
+        arguments = [*PYTEST, "--collect-only", "--verbosity=-1", *existing_files]
+        exit_code, output = children.run(arguments, ROOT, UNIT_LIMIT_S)
+        if exit_code not in (0, NO_TESTS_COLLECTED):
+            raise BadMutant(f"the tests cannot be collected (pytest's exit code {exit_code}):\n{output[-2_000:]}")
+        for test in output.splitlines():
+            missing_tests -= {test, test.partition("[")[0]}
+    return [
+        f"{mutant.name}: `caught_by` names {mutant.caught_by}, which does not exist or runs only with --seeds"
+        for mutant in mutants
+        if mutant.caught_by in missing_tests
+    ]
 
 
 def reject_if_stale(mutant, output):
@@ -187,18 +218,8 @@ def reject_if_stale(mutant, output):
 
 def _run_unit_tests(mutant, tests, copy_dir, children):
     """Run the tests. Returns the first test that failed, or "" if all passed."""
-    arguments = [
-        "-m",
-        "pytest",
-        *_order_slow_tests_last(tests, copy_dir),
-        "--deselect",
-        TIMING_TEST,
-        "-x",
-        "-vv",
-        "--tb=short",
-        "--hypothesis-seed=1",
-        "--capture=fd",
-    ]
+    options = ["--deselect", TIMING_TEST, "-x", "--verbosity=1", "--tb=short", "--capture=fd"]
+    arguments = [*PYTEST, *_order_slow_tests_last(tests, copy_dir), *options]
     exit_code, output = children.run(arguments, copy_dir, UNIT_LIMIT_S)
     if exit_code == 0:
         return ""

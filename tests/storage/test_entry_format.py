@@ -4,8 +4,9 @@ The golden bytes protect existing data. If they change, the format number must b
 """
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from hypothesis_series import examples
 from payloads import chain_after
 
 from danube_raft.errors import Corrupt, NewerFormat
@@ -42,7 +43,7 @@ ENTRIES = st.builds(
     payload=st.binary(max_size=200),
 )
 CHAINS = st.binary(min_size=CHAIN_BYTES, max_size=CHAIN_BYTES)
-BOUNDED = settings(max_examples=300, derandomize=True, deadline=None, database=None)
+BOUNDED = examples(100, long=1_500)
 
 
 def test_entry_encoding_matches_golden_bytes():

@@ -9,9 +9,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis_series import examples
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.log_store import RocksLogStore
@@ -186,6 +186,4 @@ class RocksVersusMemory(RuleBasedStateMachine):
 
 
 TestMemoryLogMatchesRocksDb = RocksVersusMemory.TestCase
-TestMemoryLogMatchesRocksDb.settings = settings(
-    max_examples=25, stateful_step_count=25, derandomize=True, deadline=None, database=None
-)
+TestMemoryLogMatchesRocksDb.settings = examples(8, long=100, stateful_step_count=25)

@@ -10,9 +10,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis_series import examples
 from snapshot_store import CHAIN, CLUSTER
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
@@ -154,9 +154,7 @@ class DiskVersusMemory(RuleBasedStateMachine):
 
 
 TestMemorySnapshotsMatchDisk = DiskVersusMemory.TestCase
-TestMemorySnapshotsMatchDisk.settings = settings(
-    max_examples=60, stateful_step_count=25, derandomize=True, deadline=None, database=None
-)
+TestMemorySnapshotsMatchDisk.settings = examples(25, long=300, stateful_step_count=25)
 
 
 # ---------------------------------------------------------------- fault injection of the in-memory files

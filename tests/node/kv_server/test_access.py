@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from authenticated_kv import ADMIN, AuthenticatedKv
 from authenticated_kv import KEYS as NODE_KEYS
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from hypothesis_series import examples
 from stepped_kv import SteppedKv
 from wire_samples import REQUESTS
 
@@ -513,7 +514,7 @@ def collect_strings(response):
             yield from collect_strings(part)
 
 
-@settings(max_examples=300, deadline=None)
+@examples(100, long=1_500)
 @given(paths=st.tuples(PATHS, PATHS), steps=st.lists(STEP, min_size=1, max_size=12))
 def test_responses_never_contain_unreadable_keys_or_values(paths, steps):
     """In etcd, a reader of one key could watch an open range and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
