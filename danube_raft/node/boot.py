@@ -18,7 +18,7 @@ from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import codec, peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
-from danube_raft.wire.entry import FoundingRecord
+from danube_raft.wire.entry import BootstrapRecord
 
 
 class Identity(NamedTuple):
@@ -36,7 +36,7 @@ class Boot(NamedTuple):
 
     config: Config
     identity: Identity
-    founding: FoundingRecord | None = None
+    bootstrap_record: BootstrapRecord | None = None
     """What the node agreed to during bootstrapping; None if it started its cluster alone."""
     pid: int = 0
     """The PID of the process that holds this object. As received by a child process, the supervisor's PID."""
@@ -58,24 +58,26 @@ class Boot(NamedTuple):
 
     @classmethod
     def from_line(cls, line: bytes) -> Self:
-        config, identity, founding, pid, read_only, replaces, keys, *plain_fields = codec.unpack_with_maps(
+        config, identity, bootstrap_record, pid, read_only, replaces, keys, *plain_fields = codec.unpack_with_maps(
             bytes.fromhex(line.decode())
         )
         if keys is not None:
             cluster_keys, secret_key = keys
             keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster_keys), secret_key)
-        founding = founding and FoundingRecord(*founding)
-        return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, *plain_fields)
+        bootstrap_record = bootstrap_record and BootstrapRecord(*bootstrap_record)
+        return cls(
+            Config(**config), Identity(*identity), bootstrap_record, pid, read_only, replaces, keys, *plain_fields
+        )
 
 
-def requested_founding_record(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
+def requested_bootstrap_record(header: peer.Header, message: peer.PrepareInit) -> BootstrapRecord:
     """Return the record that a node stores if it accepts this PrepareInit."""
-    return FoundingRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
+    return BootstrapRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
 
 
 def reply_to_prepare_init(
     identity: Identity,
-    founding: FoundingRecord | None,
+    bootstrap_record: BootstrapRecord | None,
     header: peer.Header,
     message: peer.PrepareInit | peer.Invite,
 ) -> peer.PrepareInitReply:
@@ -83,8 +85,10 @@ def reply_to_prepare_init(
 
     The node confirms its earlier agreement and rejects any other. An invitation to its own cluster changes nothing.
     """
-    matches_founding_record = isinstance(message, peer.Invite) or founding == requested_founding_record(header, message)
-    if matches_founding_record and identity.cluster_id == message.cluster_id:
+    matches_bootstrap_record = isinstance(message, peer.Invite) or bootstrap_record == requested_bootstrap_record(
+        header, message
+    )
+    if matches_bootstrap_record and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
     reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"
     return peer.PrepareInitReply(False, reason, message.cluster_id)
@@ -120,7 +124,7 @@ def next_boot(
     return Boot(
         config,
         identity,
-        data_dir.read_founding_record(),
+        data_dir.read_bootstrap_record(),
         os.getpid(),
         read_only,
         stored_identity.replaces,

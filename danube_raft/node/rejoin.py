@@ -32,7 +32,7 @@ def ensure_identity(config: Config, data_dir: DataDir) -> None:
     try:
         data_dir.load_or_create_identity(secrets.randbelow)
         data_dir.read_boot_epoch()
-        data_dir.read_founding_record()
+        data_dir.read_bootstrap_record()
         data_dir.read_secret_key()
     except Corrupt as error:
         assign_new_id(config, data_dir, error.message)
@@ -95,7 +95,7 @@ def read_newest_configuration(data_dir: DataDir) -> Configuration:
                 _, payload = log_state.configurations[-1]
                 return unpack_configuration(payload)
     with suppress(Corrupt):
-        bootstrap_record = data_dir.read_founding_record()
+        bootstrap_record = data_dir.read_bootstrap_record()
         if bootstrap_record is not None:
             return unpack_configuration(bootstrap_record.configuration)
     return Configuration()

@@ -177,7 +177,7 @@ def ensure_cluster(
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
             Loop(bootstrap_handler, endpoints, config, stop_descriptors).run()
         return bootstrap_handler.done
-    bootstrap_record = data_dir.read_founding_record()
+    bootstrap_record = data_dir.read_bootstrap_record()
     if bootstrap_record is not None:
         raise ConfigInvalid(
             f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster "

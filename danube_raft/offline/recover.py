@@ -41,7 +41,7 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardState, Member, pack_configuration
+from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, HardState, Member, pack_configuration
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
@@ -219,7 +219,9 @@ def create_cluster(
             packed_configuration = pack_configuration(
                 Configuration((Member(node_id, VOTER, raft_address, client_address, public_key),))
             )
-            new_dir.save_founding_record(FoundingRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms))
+            new_dir.save_bootstrap_record(
+                BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)
+            )
             identity = new_dir.join_cluster(cluster_id)
             write_store(path, state, identity, packed_configuration)
         finally:

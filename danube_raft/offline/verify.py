@@ -34,7 +34,8 @@ from danube_raft.storage.snapshot_store import (
 )
 
 _PARTS_REQUIRING_REJOIN = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
-"""If one of these parts is corrupt, the node gets a new ID at its next start."""
+"""If one of these parts is corrupt, the node gets a new ID at its next start. The report has always called the
+bootstrap record "founding", after its file."""
 _REJOIN_ADVICE = (
     "start the node, and it will rejoin its cluster under a new node ID; if the cluster has no leader "
     "without it, see `danube-raft node recover`"
@@ -149,7 +150,7 @@ class _Verifier:
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
             should_check_bootstrap_record = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.read_founding_record() if should_check_bootstrap_record else None
+            bootstrap_record = self._data_dir.read_bootstrap_record() if should_check_bootstrap_record else None
             if bootstrap_record is not None:
                 self._report_ok(
                     "founding",

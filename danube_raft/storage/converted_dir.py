@@ -36,7 +36,7 @@ from danube_raft.storage.data_dir import (
 from danube_raft.storage.etcd_fence import has_etcd_data, has_fence
 from danube_raft.storage.files import DISK, exists, is_directory, move_aside, remove_tree, sync_directory
 from danube_raft.storage.store_migration import FENCE_TEXT_FILE, STAGING_DIR
-from danube_raft.wire.entry import FoundingRecord
+from danube_raft.wire.entry import BootstrapRecord
 
 _FILES_IDENTIFYING_STORE = FILES_IDENTIFYING_DATA_DIR | {FENCED_MARKER, "node.key", "log/CURRENT"}
 """Without any of these beside `member`, names such as `log` and `snapshots` belong to etcd's operator."""
@@ -51,14 +51,14 @@ class StagingDir(DataDir):
         self.converted_revision = 0
         """The revision that the text of the fence states."""
 
-    def save_founding_record(self, founding_record: FoundingRecord) -> None:
-        """Fence etcd, then save the founding record. Durable on return."""
+    def save_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
+        """Fence etcd, then save the bootstrap record. Durable on return."""
         with self._convert_errors("keep etcd from starting"):
             DISK.write_atomically(self.path / FENCE_TEXT_FILE, (0, etcd_fence.format_text(self.converted_revision)))
             etcd_fence.fence_wal(self.path.parent)
-        super().save_founding_record(founding_record)
+        super().save_bootstrap_record(bootstrap_record)
 
-    def discard_founding_record(self) -> None:
+    def discard_bootstrap_record(self) -> None:
         """Forget an agreement that cannot lead to a cluster. Durable on return."""
         with self._convert_errors("delete founding.json"):
             (self.path / "founding.json").unlink(missing_ok=True)
@@ -71,17 +71,17 @@ class StagingDir(DataDir):
 
     def is_bound(self) -> bool:
         """Whether a cluster may exist that relies on this node's fence."""
-        identity, founding_record = self.read_identity(), self.read_founding_record()
-        if identity is None or founding_record is None:
+        identity, bootstrap_record = self.read_identity(), self.read_bootstrap_record()
+        if identity is None or bootstrap_record is None:
             return False
-        return identity.cluster_id != 0 or founding_record.initialiser != identity.node_id
+        return identity.cluster_id != 0 or bootstrap_record.initialiser != identity.node_id
 
     def take_or_discard_store(self) -> None:
         """Keep the converted state if the cluster is this node's plan. Otherwise it is from an abandoned plan."""
-        identity, founding_record = self.read_identity(), self.read_founding_record()
+        identity, bootstrap_record = self.read_identity(), self.read_bootstrap_record()
         assert identity is not None
-        assert founding_record is not None
-        if is_directory(self.store_path) and founding_record.initialiser == identity.node_id:
+        assert bootstrap_record is not None
+        if is_directory(self.store_path) and bootstrap_record.initialiser == identity.node_id:
             for name in sorted(DISK.list_names(self.store_path)):
                 DISK.rename(self.store_path / name, self.path / name)
                 sync_directory(self.store_path)

@@ -1,4 +1,4 @@
-"""A node's data directory: its format version, identity, node key, founding record and boot epoch.
+"""A node's data directory: its format version, identity, node key, bootstrap record and boot epoch.
 
     lock            locked with flock(2) while the node runs; its content describes the lock holder
     format.json     format version of the directory as a whole
@@ -6,7 +6,7 @@
     identity.json   node ID, cluster ID, and the previous node IDs of this directory
     node.key        the node's secret key, which is tied to its node ID
     cluster.key     the cluster key, if peer certificates have delivered it (`cluster_key_file.py`)
-    founding.json   the founding record: the cluster that this node agreed to bootstrap, if it was started with seeds
+    founding.json   the bootstrap record: the cluster that this node agreed to bootstrap, if it was started with seeds
     log/            the RocksDB database of the log (`log_store.py`)
     mark            what the log is known to have contained (`durable_mark.py`); created before the identity
     auth            whether authentication is enabled (`auth_marker.py`)
@@ -47,15 +47,15 @@ from danube_raft.storage.ownership import is_system_or_home_dir
 from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
 from danube_raft.storage.set_aside import TEMP_DIR_NAME, set_aside
 from danube_raft.wire.credentials import KEY_BYTES, public_key
-from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
 
 FORMAT = 3
 """Formats 1 and 2, in which members have no keys, were never released."""
 NODE_ID_LIMIT = 1 << 53
 """Node IDs are positive and below this limit, so that JSON parsers in every language represent them exactly."""
 
-MAX_FOUNDING_RECORD_BYTES = 8192
-"""Maximum size of the packed configuration in a founding record: seven members with the longest allowed names."""
+MAX_BOOTSTRAP_RECORD_BYTES = 8192
+"""Maximum size of the packed configuration in a bootstrap record: seven members with the longest allowed names."""
 MAX_PREVIOUS_IDS = 16
 MAX_ID_CHANGES = 2
 """A disk that forces more node ID changes than this within `ID_CHANGE_WINDOW_MS` is considered faulty."""
@@ -302,7 +302,7 @@ class DataDir(LockedDir):
     ) -> SavedIdentity:
         """Assign a new node ID because the disk has lost votes or acknowledged entries of node `old_identity`.
 
-        `configuration` is the latest known configuration. It is saved as the founding record, so that consensus can
+        `configuration` is the latest known configuration. It is saved as the bootstrap record, so that consensus can
         reach the other members without a log and never initializes a log of its own. Durable on return. Raises
         DiskFailed if the disk has forced too many ID changes.
         """
@@ -324,12 +324,12 @@ class DataDir(LockedDir):
         packed_configuration = pack_configuration(Configuration(configuration.members))
         is_learner = False
         with suppress(Corrupt):
-            old_founding_record = self.read_founding_record()
-            is_learner = old_founding_record is not None and old_founding_record.learner
+            old_bootstrap_record = self.read_bootstrap_record()
+            is_learner = old_bootstrap_record is not None and old_bootstrap_record.learner
         # Save the new ID first, because under the old ID this record would make the node initialize an empty log.
-        self._save_identity(new_identity, has_founding_record=True)
-        self._write_founding_record(
-            FoundingRecord(old_identity.cluster_id, old_identity.node_id, packed_configuration, wall_ms, is_learner)
+        self._save_identity(new_identity, has_bootstrap_record=True)
+        self._write_bootstrap_record(
+            BootstrapRecord(old_identity.cluster_id, old_identity.node_id, packed_configuration, wall_ms, is_learner)
         )
         # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
@@ -346,7 +346,7 @@ class DataDir(LockedDir):
             self._write_json("boot_epoch.json", {"boot_epoch": 0})
         # Count the change last, because the retry of an interrupted change is not another data loss.
         new_identity = new_identity._replace(renewed_at=(wall_ms, *recent_id_changes))
-        self._save_identity(new_identity, has_founding_record=True)
+        self._save_identity(new_identity, has_bootstrap_record=True)
         return new_identity
 
     def set_aside(self) -> None:
@@ -363,18 +363,18 @@ class DataDir(LockedDir):
         assert identity is not None, "a node has an identity before it joins a cluster"
         assert cluster_id > 0
         assert identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
-        founding_record = self.read_founding_record()
-        assert founding_record is None or founding_record.cluster_id == cluster_id, (
-            "a node joins only the cluster of its founding record"
+        bootstrap_record = self.read_bootstrap_record()
+        assert bootstrap_record is None or bootstrap_record.cluster_id == cluster_id, (
+            "a node joins only the cluster of its bootstrap record"
         )
         new_identity = identity._replace(cluster_id=cluster_id)
         if new_identity != identity:
-            self._save_identity(new_identity, has_founding_record=founding_record is not None)
+            self._save_identity(new_identity, has_bootstrap_record=bootstrap_record is not None)
         return new_identity
 
-    def read_founding_record(self) -> FoundingRecord | None:
-        """Read the founding record of this node, or return None if it has none. Raises Corrupt."""
-        fields = self._read_json("founding.json")
+    def read_bootstrap_record(self) -> BootstrapRecord | None:
+        """Read the bootstrap record of this node, or return None if it has none. Raises Corrupt."""
+        fields = self._read_json("founding.json")  # the file name is part of the stored format
         if fields is None:
             # Without this file, the node would assume that it bootstrapped its cluster alone, and could elect itself
             # before it discovers the other members.
@@ -384,24 +384,24 @@ class DataDir(LockedDir):
                 )
             return None
         configuration = base64.b64decode(fields["configuration"])
-        return FoundingRecord(
+        return BootstrapRecord(
             fields["cluster_id"], fields["initialiser"], configuration, fields["wall_ms"], fields["learner"]
         )
 
-    def save_founding_record(self, founding_record: FoundingRecord) -> None:
-        """Save the founding record, replacing any earlier record. Durable on return.
+    def save_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
+        """Save the bootstrap record, replacing any earlier record. Durable on return.
 
         The node must not belong to a cluster yet.
         """
         identity = self.read_identity()
-        assert identity is not None, "a founding record requires an identity"
-        assert identity.cluster_id == 0, "a cluster member never saves a new founding record"
-        self._write_founding_record(founding_record)
+        assert identity is not None, "a bootstrap record requires an identity"
+        assert identity.cluster_id == 0, "a cluster member never saves a new bootstrap record"
+        self._write_bootstrap_record(bootstrap_record)
 
-    def _write_founding_record(self, founding_record: FoundingRecord) -> None:
-        assert len(founding_record.configuration) <= MAX_FOUNDING_RECORD_BYTES
-        configuration_base64 = base64.b64encode(founding_record.configuration).decode()
-        self._write_json("founding.json", {**founding_record._asdict(), "configuration": configuration_base64})
+    def _write_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
+        assert len(bootstrap_record.configuration) <= MAX_BOOTSTRAP_RECORD_BYTES
+        configuration_base64 = base64.b64encode(bootstrap_record.configuration).decode()
+        self._write_json("founding.json", {**bootstrap_record._asdict(), "configuration": configuration_base64})
 
     def read_boot_epoch(self) -> int:
         """Read the number of times that the node has been started. Requires an identity. Raises Corrupt."""
@@ -420,8 +420,8 @@ class DataDir(LockedDir):
     def _mark_file(self) -> MarkFile:
         return MarkFile(self.path / durable_mark.FILE_NAME)
 
-    def _save_identity(self, identity: SavedIdentity, has_founding_record: bool = False) -> None:
-        self._write_json("identity.json", {**identity._asdict(), "promised": has_founding_record})
+    def _save_identity(self, identity: SavedIdentity, has_bootstrap_record: bool = False) -> None:
+        self._write_json("identity.json", {**identity._asdict(), "promised": has_bootstrap_record})
         self._write_lock_holder(identity.node_id)
 
     def _check_format(self) -> None:

@@ -160,8 +160,8 @@ class Configuration(NamedTuple):
         return tuple(member.node_id for member in self.members if member.kind == VOTER)
 
 
-class FoundingRecord(NamedTuple):
-    """A node's founding promise to join this cluster and no other.
+class BootstrapRecord(NamedTuple):
+    """A node's promise to join this cluster and no other.
 
     `configuration` (packed) is the configuration known at that time; only the initialiser writes it to the log.
     `wall_ms` is the initialiser's wall clock, which no decision depends on. A node that joins a running cluster becomes

@@ -13,7 +13,7 @@ from danube_raft.node.rejoin import assign_new_id, ensure_identity
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.set_aside import DIR_NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
-from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration, unpack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration, unpack_configuration
 
 LOSS_REASON = "the log ends with entry 7, but held entry 9 of term 3"
 SEED = "127.0.0.1:9"
@@ -66,12 +66,12 @@ def test_boot_record_lists_previous_node_ids_and_round_trips(locked_dir):
 def test_node_without_seeds_gets_new_id_if_it_knows_other_members(locked_dir):
     """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
-    founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
-    locked_dir._write_founding_record(founding)
+    bootstrap_record = BootstrapRecord(CLUSTER, NODE, pack_configuration(members), 1)
+    locked_dir._write_bootstrap_record(bootstrap_record)
     (locked_dir.path / "log" / "CURRENT").write_text("damaged")
     assign_new_id(make_config(locked_dir), locked_dir, LOSS_REASON)
-    stored_founding = locked_dir.read_founding_record()
-    assert unpack_configuration(stored_founding.configuration) == members
+    stored_record = locked_dir.read_bootstrap_record()
+    assert unpack_configuration(stored_record.configuration) == members
 
 
 @pytest.mark.parametrize("seeds", [(), (MEMBER.raft_addr,)])

@@ -69,11 +69,11 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
             await_serving(node)
             assert node.count_in_log("joined cluster") == 1
             assert not node.count_in_log("Traceback|cannot listen")
-        foundings = [read_json(node, "founding.json") for node in nodes]
-        assert foundings[0] == foundings[1] == foundings[2]
+        records = [read_json(node, "founding.json") for node in nodes]
+        assert records[0] == records[1] == records[2]
         identities = [read_json(node, "identity.json") for node in nodes]
-        assert {identity["cluster_id"] for identity in identities} == {foundings[0]["cluster_id"]}
-        assert foundings[0]["initialiser"] == min(identity["node_id"] for identity in identities)
+        assert {identity["cluster_id"] for identity in identities} == {records[0]["cluster_id"]}
+        assert records[0]["initialiser"] == min(identity["node_id"] for identity in identities)
         # With other seeds, the identity on disk still applies.
         assert node_1.stop()[0] == 0
         node_1.environment["DANUBE_RAFT_SEED_NODES"] = f"127.0.0.1:1,{node_1.raft_endpoint}"

@@ -10,7 +10,7 @@ No change may cause permanent quorum loss, which no consensus algorithm survives
 
 from collections import Counter
 
-from danube_raft.wire.entry import LEARNER, VOTER, Configuration, FoundingRecord, pack_configuration
+from danube_raft.wire.entry import LEARNER, VOTER, BootstrapRecord, Configuration, pack_configuration
 from tests.simulator.schedule import SECOND
 from tests.simulator.settings import NODES_MAX
 from tests.simulator.snapshot_faults import NO_TARGET
@@ -97,11 +97,11 @@ class MemberChanges:
     # ---------------------------------------------------------------- nodes
 
     def _start_empty_node(self, host, rng, *, learner=False):
-        """Start a node on an empty disk, with the founding record that a member would have sent to it."""
+        """Start a node on an empty disk, with the bootstrap record that a member would have sent to it."""
         node = self._fleet.add_empty_node_on_host(host)
         members = self._members()
         configuration = pack_configuration(Configuration(tuple(members)))
-        node.founding = FoundingRecord(self._cluster_id, members[0].node_id, configuration, 1, learner)
+        node.bootstrap_record = BootstrapRecord(self._cluster_id, members[0].node_id, configuration, 1, learner)
         self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, 0)
         return node
 

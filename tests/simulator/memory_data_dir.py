@@ -12,25 +12,27 @@ class MemoryDataDir:
 
     def __init__(self, node_id, on_step=lambda _step: None):
         self._identity = SavedIdentity(node_id)
-        self._founding_record = None
+        self._bootstrap_record = None
         self._on_step = on_step
 
     def read_identity(self):
         return self._identity
 
-    def read_founding_record(self):
-        return self._founding_record
+    def read_bootstrap_record(self):
+        return self._bootstrap_record
 
-    def save_founding_record(self, founding):
-        """Record `founding`, replacing any earlier founding record."""
-        assert self._identity.cluster_id == 0, "a cluster member never saves a founding record"
+    def save_bootstrap_record(self, bootstrap_record):
+        """Record `bootstrap_record`, replacing any earlier bootstrap record."""
+        assert self._identity.cluster_id == 0, "a cluster member never saves a bootstrap record"
         self._on_step("before promise")
-        self._founding_record = founding
+        self._bootstrap_record = bootstrap_record
         self._on_step("after promise")
 
     def join_cluster(self, cluster_id):
-        founding = self._founding_record
-        assert founding is None or founding.cluster_id == cluster_id, "the founding record names another cluster"
+        bootstrap_record = self._bootstrap_record
+        assert bootstrap_record is None or bootstrap_record.cluster_id == cluster_id, (
+            "the bootstrap record names another cluster"
+        )
         assert self._identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
         self._on_step("before join")
         self._identity = self._identity._replace(cluster_id=cluster_id)

@@ -73,10 +73,10 @@ _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 class Node:
     """One simulated node. `boot` starts it, and `crash` stops it."""
 
-    def __init__(self, member, config, founding, env, rng, drift_ppm=0, predecessor=None):
+    def __init__(self, member, config, bootstrap_record, env, rng, drift_ppm=0, predecessor=None):
         self.node_id = node_id = member.node_id
         self.address, self.client_address = member.raft_addr, member.client_addr
-        self.founding = founding
+        self.bootstrap_record = bootstrap_record
         self.has_slow_background_jobs = True
         self._background_jobs = []
         """Keeps every background job alive, so that garbage collection cannot affect the run."""
@@ -91,7 +91,9 @@ class Node:
         self.disk = Disk(rng, self._on_log_change_durable) if predecessor is None else predecessor.disk
         if predecessor is not None:
             self.disk.on_durable = self._on_log_change_durable
-            purged_index, entry_terms = self.disk.prepare_for_new_node_id(predecessor.node_id, founding.cluster_id)
+            purged_index, entry_terms = self.disk.prepare_for_new_node_id(
+                predecessor.node_id, bootstrap_record.cluster_id
+            )
             env.report_fact(DiskInherited(node_id, predecessor.node_id, purged_index, entry_terms))
         self.is_up = self.is_serving = False
         """Whether the node is running, and whether its client port is open."""
@@ -160,7 +162,7 @@ class Node:
         assert not self.is_up
         self.boot_epoch, self.is_up, self.is_serving = self.boot_epoch + 1, True, False
         env = self._env
-        identity = Identity(self.node_id, self.founding.cluster_id, self.boot_epoch)
+        identity = Identity(self.node_id, self.bootstrap_record.cluster_id, self.boot_epoch)
         config = replace(self._config, raft_advertise=self.address, client_advertise=self.client_address)
         env.trace.add(env.schedule.now, "boot", self.node_id, self.boot_epoch)
         env.report_fact(NodeBooted(self.node_id, self.boot_epoch))
@@ -168,7 +170,7 @@ class Node:
         if self.read_only:
             self._increment_coverage_counter("started_read_only")
             env.report_fact(StartedReadOnly(self.node_id))
-        boot_info = Boot(config, identity, self.founding, 1, self.read_only, self.previous_node_ids)
+        boot_info = Boot(config, identity, self.bootstrap_record, 1, self.read_only, self.previous_node_ids)
         snapshot_files = SnapshotFiles(self._open_snapshot_dir(), Counter(), read_only=self.read_only)
         start_job = make_job_starter(self._rng, self._background_jobs, lambda: self.has_slow_background_jobs)
         kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
@@ -291,7 +293,7 @@ class Node:
             self._env.report_fact(LogStartMoved(self.node_id, *change))
 
     def _open_snapshot_dir(self):
-        return MemorySnapshots(self.disk.directory, self.founding.cluster_id)
+        return MemorySnapshots(self.disk.directory, self.bootstrap_record.cluster_id)
 
     def _on_snapshot_loaded(self, machine):
         self._env.report_fact(SnapshotLoaded(self.node_id, machine.applied_index, state_digest(machine)))

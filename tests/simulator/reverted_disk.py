@@ -18,7 +18,7 @@ from itertools import count
 from danube_raft.config import Config
 from danube_raft.node.handler import PROCESSES
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
 from tests.simulator.application import Application
 from tests.simulator.checks.facts import Violation
 from tests.simulator.checks.split_history import WORKLOAD_KEY_PREFIX, SplitHistoryChecks, capture_key_set
@@ -63,7 +63,7 @@ class RevertedDiskSimulation:
         self.schedule, self.trace, self.effects = Schedule(), Trace(print_trace_line), Counter()
         node_ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
         self._config = choose_config(self._rng, len(node_ids))
-        self._founding_record = FoundingRecord(
+        self._bootstrap_record = BootstrapRecord(
             CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, node_ids, node_ids)))), 1
         )
         self._network = Network(
@@ -99,7 +99,7 @@ class RevertedDiskSimulation:
         if member.node_id > self._initial_member_count:
             self._network.add_node(member.node_id)
         rng = self._make_rng(f"node {member.node_id}")
-        node = Node(member, self._config, self._founding_record, self._env, rng, predecessor=predecessor)
+        node = Node(member, self._config, self._bootstrap_record, self._env, rng, predecessor=predecessor)
         node.on_history_conflict = self._stop_on_history_conflict
         return node
 

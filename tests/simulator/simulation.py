@@ -43,7 +43,7 @@ from danube_raft.client.core import link
 from danube_raft.kv import limits
 from danube_raft.wire import arguments
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
 from tests.simulator.application import Applications
 from tests.simulator.async_store_workload import AsyncStoreWorkload
 from tests.simulator.broker_workload import BrokerWorkload
@@ -181,7 +181,7 @@ class Simulation:
             self._restart_with_new_node_id if settings.member_changes else None,
         )
         members = tuple(make_member(node_id, node_id) for node_id in node_ids)
-        self._founding_record = FoundingRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
+        self._bootstrap_record = BootstrapRecord(CLUSTER_ID, node_ids[0], pack_configuration(Configuration(members)), 1)
         spare_host_count = SPARE_HOST_COUNT if settings.member_changes else 0
         seed_nodes = tuple(make_member(host, host).raft_addr for host in range(1, len(node_ids) + spare_host_count + 1))
         self._config = replace(config, seed_nodes=seed_nodes) if settings.member_changes else config
@@ -284,7 +284,7 @@ class Simulation:
         return Node(
             member,
             replace(self._config, quota_bytes=AMPLE_QUOTA_BYTES + node_id if self.settings.quota_changes else 0),
-            self._founding_record,
+            self._bootstrap_record,
             self._env,
             self._make_rng(f"node {node_id}"),
             self.settings.drift_ppm,

@@ -25,7 +25,7 @@ from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.storage.durable_mark import DurableMark, MarkFile, initial_slots
 from danube_raft.storage.files import FileSystem
 from danube_raft.wire.credentials import public_key
-from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member, pack_configuration
+from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
 
 
 @pytest.fixture
@@ -169,10 +169,10 @@ def test_secret_key_must_match_node_identity(data_dir):
         data_dir.read_secret_key()
 
 
-def build_founding(count, cluster_id=99):
+def build_bootstrap_record(count, cluster_id=99):
     name = "h" * 250
     members = [Member(NODE_ID_LIMIT - n, VOTER, f"{name}:6500{n}", f"{name}:6510{n}") for n in range(1, count + 1)]
-    return FoundingRecord(
+    return BootstrapRecord(
         cluster_id, NODE_ID_LIMIT - 1, pack_configuration(Configuration(tuple(members))), 1_795_477_972_376
     )
 
@@ -180,37 +180,37 @@ def build_founding(count, cluster_id=99):
 @pytest.mark.parametrize("count", [1, 3, 7])
 def test_bootstrap_record_can_be_overwritten_until_node_joins_cluster(data_dir, path, count):
     data_dir.load_or_create_identity(secrets.randbelow)
-    assert data_dir.read_founding_record() is None
-    data_dir.save_founding_record(build_founding(1, 98))
-    data_dir.save_founding_record(build_founding(count))
+    assert data_dir.read_bootstrap_record() is None
+    data_dir.save_bootstrap_record(build_bootstrap_record(1, 98))
+    data_dir.save_bootstrap_record(build_bootstrap_record(count))
     data_dir.release()
     reopened_dir = acquire_dir(path)
-    assert reopened_dir.read_founding_record() == build_founding(count)
+    assert reopened_dir.read_bootstrap_record() == build_bootstrap_record(count)
     with pytest.raises(AssertionError):
         reopened_dir.join_cluster(98)
     reopened_dir.join_cluster(99)
     with pytest.raises(AssertionError):
-        reopened_dir.save_founding_record(build_founding(count))
-    assert reopened_dir.read_founding_record() == build_founding(count)
+        reopened_dir.save_bootstrap_record(build_bootstrap_record(count))
+    assert reopened_dir.read_bootstrap_record() == build_bootstrap_record(count)
     reopened_dir.release()
 
 
-def test_missing_founding_record_after_join_is_corruption(data_dir, path):
+def test_missing_bootstrap_record_after_join_is_corruption(data_dir, path):
     """Without the record, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
     data_dir.load_or_create_identity(secrets.randbelow)
-    data_dir.save_founding_record(build_founding(3))
+    data_dir.save_bootstrap_record(build_bootstrap_record(3))
     data_dir.join_cluster(99)
     (path / "founding.json").unlink()
     with pytest.raises(
         Corrupt, match=r"founding\.json is missing, but this node bootstrapped its cluster with other nodes"
     ):
-        data_dir.read_founding_record()
+        data_dir.read_bootstrap_record()
 
 
-def test_absent_founding_record_is_not_corruption_if_never_saved(data_dir):
+def test_absent_bootstrap_record_is_not_corruption_if_never_saved(data_dir):
     data_dir.load_or_create_identity(secrets.randbelow)
     data_dir.join_cluster(99)
-    assert data_dir.read_founding_record() is None
+    assert data_dir.read_bootstrap_record() is None
 
 
 def test_durable_mark_is_created_before_identity_file(path, monkeypatch):
@@ -288,14 +288,14 @@ def test_metadata_file_overwritten_by_another_is_reported_as_corrupt(path, name,
     """The checksum is valid, because it does not cover the file name."""
     directory = acquire_dir(path)
     directory.load_or_create_identity(secrets.randbelow)
-    directory.save_founding_record(build_founding(3))
+    directory.save_bootstrap_record(build_bootstrap_record(3))
     directory.release()
     (path / name).write_bytes((path / other).read_bytes())
 
     def start():
         directory.acquire()
         directory.read_secret_key()
-        directory.read_founding_record()
+        directory.read_bootstrap_record()
         directory.next_boot_epoch()
 
     with pytest.raises(Corrupt, match=name):
@@ -380,7 +380,7 @@ def test_file_is_synced_before_rename_and_directory_after(data_dir, path, monkey
     monkeypatch.setattr(os, "fsync", record_sync)
     monkeypatch.setattr(os, "fdatasync", record_sync)
     monkeypatch.setattr(Path, "replace", record_rename)
-    data_dir.save_founding_record(build_founding(3))
+    data_dir.save_bootstrap_record(build_bootstrap_record(3))
     data_dir.next_boot_epoch()
     files = ("founding.json.tmp", "boot_epoch.json.tmp")
     assert calls == [call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")]

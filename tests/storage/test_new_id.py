@@ -65,24 +65,24 @@ def test_node_id_change_records_previous_ids_and_keeps_log(data_dir):
 
 def test_node_id_change_keeps_member_list_but_cannot_bootstrap_cluster(data_dir):
     """The log may be lost, and only the initialiser may create a new log."""
-    assert data_dir.read_founding_record() is None
+    assert data_dir.read_bootstrap_record() is None
     assign_new_id(data_dir)
-    founding = data_dir.read_founding_record()
-    assert (founding.cluster_id, founding.initialiser) == (CLUSTER, NODE)
-    assert unpack_configuration(founding.configuration) == MEMBERS
+    bootstrap_record = data_dir.read_bootstrap_record()
+    assert (bootstrap_record.cluster_id, bootstrap_record.initialiser) == (CLUSTER, NODE)
+    assert unpack_configuration(bootstrap_record.configuration) == MEMBERS
     (data_dir.path / "founding.json").unlink()
     with pytest.raises(Corrupt, match="is missing"):
-        data_dir.read_founding_record()
+        data_dir.read_bootstrap_record()
 
 
 def test_node_id_change_preserves_learner_flag(data_dir):
     assign_new_id(data_dir)
-    founding = data_dir.read_founding_record()
-    assert not founding.learner
-    data_dir._write_founding_record(founding._replace(learner=True))
+    bootstrap_record = data_dir.read_bootstrap_record()
+    assert not bootstrap_record.learner
+    data_dir._write_bootstrap_record(bootstrap_record._replace(learner=True))
     assign_new_id(data_dir)
-    founding = data_dir.read_founding_record()
-    assert founding.learner
+    bootstrap_record = data_dir.read_bootstrap_record()
+    assert bootstrap_record.learner
 
 
 @pytest.mark.parametrize("corruption", ["missing", "flipped"])
@@ -182,8 +182,8 @@ def test_crash_during_id_change_never_reactivates_old_id(data_dir, monkeypatch, 
             with pytest.raises(SimulatedCrashError):
                 assign_new_id(data_dir, NOW_MS + allowed_renames * ID_CHANGE_WINDOW_MS)
         with suppress(Corrupt):
-            founding, identity = data_dir.read_founding_record(), data_dir.read_identity()
-            assert not (founding and identity and founding.initialiser == identity.node_id), (
+            bootstrap_record, identity = data_dir.read_bootstrap_record(), data_dir.read_identity()
+            assert not (bootstrap_record and identity and bootstrap_record.initialiser == identity.node_id), (
                 "a joined node would bootstrap an empty log"
             )
         with pytest.raises((RaftStateLost, Corrupt)):

@@ -131,10 +131,10 @@ class Host:
 
     def _check_reply(self, reply):
         if isinstance(reply, peer.PrepareInitReply) and reply.promised:
-            founding = self.data_dir.read_founding_record()
-            if founding is None or founding.cluster_id != reply.cluster_id:
+            bootstrap_record = self.data_dir.read_bootstrap_record()
+            if bootstrap_record is None or bootstrap_record.cluster_id != reply.cluster_id:
                 self.false_reservations.append(
-                    f"{self.address} reported a reservation for {reply.cluster_id}, but its disk has {founding}"
+                    f"{self.address} reported a reservation for {reply.cluster_id}, but its disk has {bootstrap_record}"
                 )
 
     def _serve(self):
@@ -143,8 +143,8 @@ class Host:
 
         def write_first_entry():
             if self.up and boot == self.boots:
-                founding = self.data_dir.read_founding_record()
-                if founding.initialiser == self.node_id or self.world.is_cluster_running(self.cluster_id):
+                bootstrap_record = self.data_dir.read_bootstrap_record()
+                if bootstrap_record.initialiser == self.node_id or self.world.is_cluster_running(self.cluster_id):
                     self.initialised = True
                 else:
                     self.world.schedule(self.world.now + STARTUP_MS, write_first_entry)
@@ -155,14 +155,16 @@ class Host:
         identity = Identity(self.node_id, self.cluster_id, self.boots)
         reply: peer.Message
         if isinstance(item.message, peer.GetNodeInfo):
-            founding = self.data_dir.read_founding_record()
-            configuration_fields = (founding.configuration, 1) if self.initialised and founding else (b"", 0)
+            bootstrap_record = self.data_dir.read_bootstrap_record()
+            configuration_fields = (
+                (bootstrap_record.configuration, 1) if self.initialised and bootstrap_record else (b"", 0)
+            )
             reply = peer.NodeInfo(
                 identity.node_id, identity.cluster_id, self.address, self.config.client_address, self.config.seed_nodes,
                 self.initialised, 0, item.message.nonce, *configuration_fields,
             )  # fmt: skip
         elif isinstance(item.message, peer.PrepareInit):
-            reply = reply_to_prepare_init(identity, self.data_dir.read_founding_record(), item.header, item.message)
+            reply = reply_to_prepare_init(identity, self.data_dir.read_bootstrap_record(), item.header, item.message)
         else:
             return
         receiver, reply_edge = item.envelope
@@ -239,15 +241,15 @@ class BootstrapWorld:
 
     def check_join(self, host):
         """No two completed clusters share a member, and no node joins an incomplete cluster."""
-        founding = host.data_dir.read_founding_record()
-        members = set(unpack_configuration(founding.configuration).voters)
+        bootstrap_record = host.data_dir.read_bootstrap_record()
+        members = set(unpack_configuration(bootstrap_record.configuration).voters)
         if host.node_id not in members:
-            assert founding.cluster_id in self.completed_clusters, "a node joined a cluster that does not run"
+            assert bootstrap_record.cluster_id in self.completed_clusters, "a node joined a cluster that does not run"
             return
-        if founding.initialiser == host.node_id:
+        if bootstrap_record.initialiser == host.node_id:
             for cluster_id, others in self.completed_clusters.items():
-                assert cluster_id == founding.cluster_id or not members & others, "two clusters share a member"
+                assert cluster_id == bootstrap_record.cluster_id or not members & others, "two clusters share a member"
             for other in self.hosts:
-                assert other.node_id not in members or other.data_dir.read_founding_record() == founding
-            self.completed_clusters[founding.cluster_id] = members
-        assert founding.cluster_id in self.completed_clusters
+                assert other.node_id not in members or other.data_dir.read_bootstrap_record() == bootstrap_record
+            self.completed_clusters[bootstrap_record.cluster_id] = members
+        assert bootstrap_record.cluster_id in self.completed_clusters

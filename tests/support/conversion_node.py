@@ -20,7 +20,7 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.etcd_fence import TEXT_START, WAL_FENCE
 from danube_raft.storage.files import DISK
-from danube_raft.wire.entry import FoundingRecord
+from danube_raft.wire.entry import BootstrapRecord
 
 OLD_ETCD_FILES = {"snap": {"db": b"old"}, "wal": {"0.wal": b"old log"}}
 ETCD_FILES = {"snap": {"db": b"current"}, "wal": {"0.wal": b"current log"}}
@@ -71,7 +71,7 @@ class ConversionNode:
                 assert data_dir.read_identity().cluster_id
                 assert data_dir.read_secret_key()
                 image = read_image(data_dir.path)
-                assert "log" not in image or data_dir.read_founding_record()
+                assert "log" not in image or data_dir.read_bootstrap_record()
         except ConfigInvalid:
             return None
         assert image.get("log") == image.get("snapshots")
@@ -90,7 +90,7 @@ class ConversionNode:
         staging_dir = data_dir.staging_dir
         node_id = staging_dir.load_or_create_identity(secrets.randbelow).node_id
         is_source = self._role in (SOURCE, FAILING_SOURCE)
-        staging_dir.discard_founding_record()
+        staging_dir.discard_bootstrap_record()
         # A follower has a store from a plan that it has abandoned.
         shutil.rmtree(staging_dir.store_path, ignore_errors=True)
         with staging_dir._convert_errors("write the store"):
@@ -103,7 +103,7 @@ class ConversionNode:
                 DISK.write_atomically(staging_dir.path / "cluster.key", (0, b"key for " + database))
         staging_dir.converted_revision = REVISION
         cluster_id = 1 + secrets.randbelow(1 << 50)
-        staging_dir.save_founding_record(FoundingRecord(cluster_id, node_id if is_source else OTHER_NODE_ID, b"", 0))
+        staging_dir.save_bootstrap_record(BootstrapRecord(cluster_id, node_id if is_source else OTHER_NODE_ID, b"", 0))
         self.on_agreement()
         if self._role == FAILING_SOURCE:
             raise ConfigInvalid("a member has failed")

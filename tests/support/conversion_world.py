@@ -75,7 +75,7 @@ class ConversionHost(Host):
     def __init__(self, world, address, member_id, path):
         self.world, self.address, self.member_id, self.path = world, address, member_id, path
         self.config = replace(Config(), raft_listen=address, client_listen=f"{address}1", seed_nodes=world.addresses)
-        self.node = self._handler = self.directory = self.identity = self.founding_record = self.error = None
+        self.node = self._handler = self.directory = self.identity = self.bootstrap_record = self.error = None
         self.up = self.initialised = False
         self.boots = self._event_count = 0
         self.should_crash_at = lambda _change: False
@@ -135,7 +135,7 @@ class ConversionHost(Host):
 
     def on_fsync(self):
         if self.identity is None and self.data_dir.is_locked and self.data_dir.has_joined():
-            self.identity, self.founding_record = self.data_dir.read_identity(), self.data_dir.read_founding_record()
+            self.identity, self.bootstrap_record = self.data_dir.read_identity(), self.data_dir.read_bootstrap_record()
             self.world.check_join(self)
         assert self.world.conversions or not self.is_fenced, "6: etcd is fenced before any conversion has succeeded"
         self._reach_crash_point("fsync")
@@ -190,7 +190,7 @@ class ConversionHost(Host):
 
         def receive_first_entry():
             if self.up and boot == self.boots:
-                is_source = self.founding_record.initialiser == self.identity.node_id
+                is_source = self.bootstrap_record.initialiser == self.identity.node_id
                 if is_source or any(host.initialised for host in self.world.list_serving_hosts()):
                     self.initialised = True
                 else:
@@ -207,7 +207,7 @@ class ConversionHost(Host):
                 self.world.find_leader_id(), item.message.nonce, *((task.configuration, 1) if self.initialised else ()),
             )  # fmt: skip
         else:
-            reply = reply_to_prepare_init(identity, self.founding_record, item.header, item.message)
+            reply = reply_to_prepare_init(identity, self.bootstrap_record, item.header, item.message)
         receiver, reply_edge = item.envelope
         header = peer.Header(identity.cluster_id, identity.node_id, item.header.sender, 0, identity.boot_epoch)
         self.world.transmit(self.address, receiver.decode(), reply_edge.decode(), FromPeer((), header, reply))
@@ -289,7 +289,7 @@ class ConversionWorld(BootstrapWorld):
         cluster_id = host.identity.cluster_id
         assert host.is_fenced, "4: a node has joined without its fence"
         if not self.cluster_id:
-            assert host.founding_record.initialiser == host.identity.node_id, "1: the cluster was not completed"
+            assert host.bootstrap_record.initialiser == host.identity.node_id, "1: the cluster was not completed"
             task, revision = self.conversions[cluster_id]
             assert task.node_id == host.identity.node_id, "1: the data is not the initialiser's"
             assert revision == self.acknowledged_revision, "2, 3: an acknowledged write is lost"

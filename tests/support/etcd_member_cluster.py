@@ -19,9 +19,9 @@ from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
     LEARNER,
     VOTER,
+    BootstrapRecord,
     Configuration,
     EtcdMember,
-    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -50,9 +50,9 @@ def host_config(host, **settings):
 class HostNode(SteppedNode):
     """A node that reports its committed configurations to the cluster, and stays down once it is removed."""
 
-    def __init__(self, cluster, config, node_id, founding):
+    def __init__(self, cluster, config, node_id, bootstrap_record):
         self._cluster = cluster
-        super().__init__(config, node_id, node_id=node_id, founding=founding, now=cluster.now)
+        super().__init__(config, node_id, node_id=node_id, bootstrap_record=bootstrap_record, now=cluster.now)
 
     def step(self, name):
         try:
@@ -81,9 +81,11 @@ class EtcdMemberCluster(SteppedCluster):
         configs = {host: host_config(host, **settings) for host in range(1, size + 1)}
         members = tuple(Member(host, VOTER, each.raft_address, each.client_address) for host, each in configs.items())
         rows = tuple(configured_etcd_member(config, host) for host, config in configs.items())
-        founding = FoundingRecord(CLUSTER_ID, 1, pack_configuration(Configuration(members, etcd_members=rows)), 1)
+        bootstrap_record = BootstrapRecord(
+            CLUSTER_ID, 1, pack_configuration(Configuration(members, etcd_members=rows)), 1
+        )
         for host, config in configs.items():
-            self.nodes[host] = self.node_by_host[host] = HostNode(self, config, host, founding)
+            self.nodes[host] = self.node_by_host[host] = HostNode(self, config, host, bootstrap_record)
         self.until(lambda: all(node.kv.ready for node in self.running_nodes()))
 
     @property
@@ -108,7 +110,7 @@ class EtcdMemberCluster(SteppedCluster):
         reservation = find_reservation(self.configuration, config.raft_address)
         rows = (EtcdMember(reservation.member_id),) if reservation else ()
         packed = pack_configuration(Configuration(members, etcd_members=rows))
-        node = HostNode(self, config, next(self._node_ids), FoundingRecord(CLUSTER_ID, members[0].node_id, packed, 1))
+        node = HostNode(self, config, next(self._node_ids), BootstrapRecord(CLUSTER_ID, members[0].node_id, packed, 1))
         self.nodes[node.node_id] = self.node_by_host[host] = node
         return node
 

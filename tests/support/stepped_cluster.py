@@ -19,10 +19,10 @@ from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member, pack_configuration
+from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, Member, pack_configuration
 
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3))
-FOUNDING = FoundingRecord(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
+BOOTSTRAP_RECORD = BootstrapRecord(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
 
 CONFIG_WITH_SEEDS = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member.raft_addr for member in MEMBERS))
 """The settings of a node that has seed nodes to query."""
@@ -40,7 +40,9 @@ class ClusterNode(SteppedNode):
             client_advertise=member.client_addr,
             seed_nodes=tuple(member.raft_addr for member in MEMBERS),
         )
-        super().__init__(config, node_id, node_id=node_id, founding=FOUNDING, now=now, memory_disk=memory_disk)
+        super().__init__(
+            config, node_id, node_id=node_id, bootstrap_record=BOOTSTRAP_RECORD, now=now, memory_disk=memory_disk
+        )
 
     def _route(self, sender, edge, message):
         if isinstance(message, local.Committed):
@@ -75,9 +77,9 @@ class DiskNode(ClusterNode):
         identity = self._data_dir.read_identity()
         self.node_id, self.replaces = identity.node_id, identity.replaces
         if not identity.cluster_id:
-            self._data_dir.save_founding_record(FOUNDING)
+            self._data_dir.save_bootstrap_record(BOOTSTRAP_RECORD)
             self._data_dir.join_cluster(CLUSTER_ID)
-        self.founding = self._data_dir.read_founding_record()
+        self.bootstrap_record = self._data_dir.read_bootstrap_record()
         return self._data_dir.next_boot_epoch()
 
     def _open_disks(self):

@@ -16,9 +16,9 @@ from danube_raft.wire.entry import (
     KIND_BATCH,
     NO_ORIGIN,
     VOTER,
+    BootstrapRecord,
     Configuration,
     Entry,
-    FoundingRecord,
     HardState,
     Member,
     pack_configuration,
@@ -27,7 +27,7 @@ from danube_raft.wire.term_starts import TermStart, pack_term_starts
 
 CLUSTER = 7
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3, 4))
-FOUNDING = FoundingRecord(CLUSTER, 1, pack_configuration(Configuration(MEMBERS[:3])), 5)
+BOOTSTRAP_RECORD = BootstrapRecord(CLUSTER, 1, pack_configuration(Configuration(MEMBERS[:3])), 5)
 LARGER_CONFIGURATION = pack_configuration(Configuration(MEMBERS))
 """A later configuration, with one more member."""
 CHAIN = bytes(range(16))
@@ -40,7 +40,7 @@ SILENCE_MS = HEARTBEATS_BEFORE_RESEND * SMALL_LIMITS.heartbeat_ms
 def recovered(purged=0, last=9, term=1):
     """Entries up to `last`, all of one term."""
     term_runs = ((purged + 1, term),) if last > purged else ()
-    configurations = ((purged or 1, FOUNDING.configuration),) if last else ()
+    configurations = ((purged or 1, BOOTSTRAP_RECORD.configuration),) if last else ()
     return local.Recovered(
         HardState(term, 0), purged, term if purged else 0, last, last * 10, term_runs, configurations, 9
     )
@@ -79,9 +79,9 @@ class SteppedConsensus(SteppedHandler):
         config = replace(
             config or Config(), raft_listen=f"127.0.0.1:{port}", client_listen=f"127.0.0.1:{int(port) + 10}"
         )
-        founding = FOUNDING._replace(configuration=pack_configuration(Configuration(members)))
+        bootstrap_record = BOOTSTRAP_RECORD._replace(configuration=pack_configuration(Configuration(members)))
         identity = Identity(node_id, CLUSTER, 4, self._keys.get(node_id, ""))
-        boot = Boot(config, identity, founding, 2, read_only, keys=keys)
+        boot = Boot(config, identity, bootstrap_record, 2, read_only, keys=keys)
         super().__init__(Consensus(boot, random.Random(1), lambda: 5, Counter()), 10_000)
         self.receive(LOG, recovered)
         self.receive(KV, snapshots_found or local.SnapshotsFound(points))
@@ -174,7 +174,7 @@ def entries(first, last, term=2, size=10):
 
 
 def snapshot_done(index, term=2, size=250):
-    return local.SnapshotDone(index, term, CHAIN, size, SHA, index * 10, FOUNDING.configuration)
+    return local.SnapshotDone(index, term, CHAIN, size, SHA, index * 10, BOOTSTRAP_RECORD.configuration)
 
 
 def make_follower(config=SMALL_LIMITS, last_index=20, size=10):

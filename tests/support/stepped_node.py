@@ -53,12 +53,12 @@ class MemoryDisk(NamedTuple):
 
 
 class SteppedNode:
-    """A single-voter node or, with `founding`, one of the founding members. `left` is an earlier node's disk."""
+    """A single-voter node or, with `bootstrap_record`, one of the initial members. `left` is an earlier node's disk."""
 
-    def __init__(self, config=None, seed=1, *, node_id=NODE_ID, founding=None, now=1_000, memory_disk=None):
+    def __init__(self, config=None, seed=1, *, node_id=NODE_ID, bootstrap_record=None, now=1_000, memory_disk=None):
         self.config = config or Config()
         self.node_id = node_id
-        self.founding = founding
+        self.bootstrap_record = bootstrap_record
         self.replaces = ()
         """Earlier ids of this node."""
         self._memory_disk = memory_disk or MemoryDisk(MemoryLog(), MemoryMark(), MemoryDirectory(), 0)
@@ -86,7 +86,7 @@ class SteppedNode:
         self._open_disks()
         identity = Identity(self.node_id, CLUSTER_ID, self.boot_epoch)
         self.open = False
-        boot = Boot(self.config, identity, self.founding, 1, self.read_only, self.replaces)
+        boot = Boot(self.config, identity, self.bootstrap_record, 1, self.read_only, self.replaces)
         self.kv = KvServer(
             boot,
             Counter(),

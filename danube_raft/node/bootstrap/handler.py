@@ -1,9 +1,9 @@
 """Cluster bootstrapping: the nodes of a seed list agree on one cluster and on the node that initializes it.
 
 Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list and are
-not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan (`FoundingRecord`): a new
-cluster ID and a configuration with all nodes. Each node agrees to join that cluster and no other. When all have agreed,
-the initialiser joins the cluster. The others join once it is running.
+not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan (`BootstrapRecord`): a
+new cluster ID and a configuration with all nodes. Each node agrees to join that cluster and no other. When all have
+agreed, the initialiser joins the cluster. The others join once it is running.
 
 Invariant: of two clusters with a common member, at most one is ever completed (joined by its initialiser).
 
@@ -33,18 +33,18 @@ from typing import Any
 from danube_raft.config import SEEDS_MAX, Config, are_member_addresses
 from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
 from danube_raft.kv import limits
-from danube_raft.node.boot import requested_founding_record
+from danube_raft.node.boot import requested_bootstrap_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
-from danube_raft.storage.data_dir import MAX_FOUNDING_RECORD_BYTES, NODE_ID_LIMIT, DataDir
+from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
+    BootstrapRecord,
     Configuration,
     EtcdMember,
-    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -83,16 +83,16 @@ class Bootstrap(Handler):
         self._should_join = config.join and not config.has_cluster_key
         self._may_bootstrap = config.may_bootstrap
         self._own_etcd_member = configured_etcd_member(config, identity.node_id)
-        self._founding_record: FoundingRecord | None = None
+        self._bootstrap_record: BootstrapRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._prepare_init_acked_ids: set[int] = set()
         self._rejection_reason_by_node: dict[int, str] = {}
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
         self._prepare_init_due_at = self._next_log_at = self._wait_reason_log_count = self._now = 0
-        founding_record = data_dir.read_founding_record()
-        if founding_record is not None:
-            self._adopt_founding_record(founding_record)
+        bootstrap_record = data_dir.read_bootstrap_record()
+        if bootstrap_record is not None:
+            self._adopt_bootstrap_record(bootstrap_record)
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process a request of another node, a reply of a seed, or a request that a link could not send."""
@@ -151,9 +151,9 @@ class Bootstrap(Handler):
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        founding_record, own_member = self._founding_record, self._own_member
+        bootstrap_record, own_member = self._bootstrap_record, self._own_member
         cluster_id, initialiser = (
-            (founding_record.cluster_id, founding_record.initialiser) if founding_record else (0, 0)
+            (bootstrap_record.cluster_id, bootstrap_record.initialiser) if bootstrap_record else (0, 0)
         )
         return peer.NodeInfo(
             own_member.node_id,
@@ -172,12 +172,12 @@ class Bootstrap(Handler):
         )
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
-        requested_record = requested_founding_record(header, message)
-        rejection = self._validate_founding_record(requested_record) or self._describe_founding_conflict(
+        requested_record = requested_bootstrap_record(header, message)
+        rejection = self._validate_bootstrap_record(requested_record) or self._describe_bootstrap_conflict(
             requested_record
         )
-        if rejection is None and requested_record != self._founding_record:
-            self._persist_founding_record(requested_record)
+        if rejection is None and requested_record != self._bootstrap_record:
+            self._persist_bootstrap_record(requested_record)
             log.info(
                 "agreed to join cluster %d, which node %d is bootstrapping",
                 requested_record.cluster_id,
@@ -187,36 +187,35 @@ class Bootstrap(Handler):
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        founding_record = FoundingRecord(
+        bootstrap_record = BootstrapRecord(
             message.cluster_id,
             header.sender,
             message.configuration,
             self._wall_clock_ms(),
             message.kind == LEARNER,
         )
-        reason = self._validate_invitation(founding_record) or ""
-        if not reason and self._founding_record is None:
-            self._persist_founding_record(founding_record)
+        reason = self._validate_invitation(bootstrap_record) or ""
+        if not reason and self._bootstrap_record is None:
+            self._persist_bootstrap_record(bootstrap_record)
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _validate_invitation(self, founding_record: FoundingRecord) -> str | None:
+    def _validate_invitation(self, bootstrap_record: BootstrapRecord) -> str | None:
         """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
-        if self._founding_record is not None and self._founding_record.cluster_id != founding_record.cluster_id:
-            return (
-                f"node {self._own_member.node_id} has already agreed to join cluster {self._founding_record.cluster_id}"
-            )
-        members = unpack_configuration(founding_record.configuration).members
-        if len(founding_record.configuration) > MAX_FOUNDING_RECORD_BYTES or founding_record.initialiser not in {
+        agreed_record = self._bootstrap_record
+        if agreed_record is not None and agreed_record.cluster_id != bootstrap_record.cluster_id:
+            return f"node {self._own_member.node_id} has already agreed to join cluster {agreed_record.cluster_id}"
+        members = unpack_configuration(bootstrap_record.configuration).members
+        if len(bootstrap_record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES or bootstrap_record.initialiser not in {
             member.node_id for member in members
         }:
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _validate_founding_record(self, requested_record: FoundingRecord) -> str | None:
+    def _validate_bootstrap_record(self, requested_record: BootstrapRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
         if (
-            len(requested_record.configuration) > MAX_FOUNDING_RECORD_BYTES
+            len(requested_record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES
             or requested_record.cluster_id == 0
             or requested_record.initialiser == 0
         ):
@@ -249,43 +248,43 @@ class Bootstrap(Handler):
             )
         return None
 
-    def _describe_founding_conflict(self, requested_record: FoundingRecord) -> str | None:
-        founding_record = self._founding_record
-        if founding_record != requested_record and not self._may_bootstrap:
+    def _describe_bootstrap_conflict(self, requested_record: BootstrapRecord) -> str | None:
+        bootstrap_record = self._bootstrap_record
+        if bootstrap_record != requested_record and not self._may_bootstrap:
             return "it was started with may_bootstrap = False, which is etcd's cluster state `existing`"
-        if founding_record is None or founding_record == requested_record:
+        if bootstrap_record is None or bootstrap_record == requested_record:
             return None
-        if founding_record.initialiser == self._own_member.node_id > requested_record.initialiser:
+        if bootstrap_record.initialiser == self._own_member.node_id > requested_record.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
         return (
-            f"node {self._own_member.node_id} has already agreed to join cluster {founding_record.cluster_id}, "
-            f"which node {founding_record.initialiser} is bootstrapping"
+            f"node {self._own_member.node_id} has already agreed to join cluster {bootstrap_record.cluster_id}, "
+            f"which node {bootstrap_record.initialiser} is bootstrapping"
         )
 
     # ---------------------------------------------------------------- replies of seeds
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
-        founding_record = self._founding_record
-        if founding_record is None or founding_record.initialiser == self._own_member.node_id:
+        bootstrap_record = self._bootstrap_record
+        if bootstrap_record is None or bootstrap_record.initialiser == self._own_member.node_id:
             return
-        if info.initialised and info.cluster_id == founding_record.cluster_id:
-            self._join_cluster(founding_record)
-        elif info.node_id == founding_record.initialiser and info.cluster_id != founding_record.cluster_id:
+        if info.initialised and info.cluster_id == bootstrap_record.cluster_id:
+            self._join_cluster(bootstrap_record)
+        elif info.node_id == bootstrap_record.initialiser and info.cluster_id != bootstrap_record.cluster_id:
             # This reply postdates the agreement, because an agreement makes the replies to all earlier requests stale.
             log.info(
                 "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
-                founding_record.cluster_id,
+                bootstrap_record.cluster_id,
             )
-            self._founding_record, self._members = None, ()
+            self._bootstrap_record, self._members = None, ()
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
-        founding_record = self._founding_record
+        bootstrap_record = self._bootstrap_record
         if (
-            founding_record is None
-            or founding_record.initialiser != self._own_member.node_id
-            or reply.cluster_id != founding_record.cluster_id
+            bootstrap_record is None
+            or bootstrap_record.initialiser != self._own_member.node_id
+            or reply.cluster_id != bootstrap_record.cluster_id
         ):
             return
         if reply.promised:
@@ -297,14 +296,14 @@ class Bootstrap(Handler):
 
     def _advance_bootstrap(self, now: int) -> list[str]:
         """Take the next possible step. Returns what the node waits for."""
-        founding_record = self._founding_record
+        bootstrap_record = self._bootstrap_record
         running_nodes = self._seeds.running_nodes(now)
-        if running_nodes and (founding_record is None or founding_record.initialiser == self._own_member.node_id):
+        if running_nodes and (bootstrap_record is None or bootstrap_record.initialiser == self._own_member.node_id):
             return self._join_running_cluster(running_nodes)
-        if founding_record is None:
+        if bootstrap_record is None:
             return self._await_seeds(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
-        if founding_record.initialiser != self._own_member.node_id:
-            return [self._describe_initialiser_wait(founding_record, now)]
+        if bootstrap_record.initialiser != self._own_member.node_id:
+            return [self._describe_initialiser_wait(bootstrap_record, now)]
         if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
             blocking_reasons = (
@@ -312,7 +311,7 @@ class Bootstrap(Handler):
             )
             if blocking_reasons:
                 return blocking_reasons
-            self._create_founding_record(now)
+            self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
 
     def _join_running_cluster(self, running_nodes: list[peer.NodeInfo]) -> list[str]:
@@ -349,11 +348,11 @@ class Bootstrap(Handler):
         # The record names the reservation, because the node must not join if an admin removes it in the meantime.
         reservations = (EtcdMember(reservation.member_id),) if reservation and not has_member_address else ()
         packed_configuration = pack_configuration(Configuration(configuration.members, etcd_members=reservations))
-        founding_record = FoundingRecord(
+        bootstrap_record = BootstrapRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
         )
-        self._persist_founding_record(founding_record)
-        self._join_cluster(founding_record)
+        self._persist_bootstrap_record(bootstrap_record)
+        self._join_cluster(bootstrap_record)
         return []
 
     def _await_seeds(self, now: int) -> list[str]:
@@ -377,33 +376,33 @@ class Bootstrap(Handler):
                 f"node {initialiser_id}",
             )
             return [f"waiting for {initialiser_name} to bootstrap the cluster"]
-        self._create_founding_record(now)
+        self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
 
-    def _create_founding_record(self, now: int) -> None:
+    def _create_bootstrap_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
         members, etcd_members = self._seeds.members(), self._seeds.etcd_members(self._own_etcd_member)
         packed_configuration = pack_configuration(Configuration(members, etcd_members=etcd_members))
-        if len(packed_configuration) > MAX_FOUNDING_RECORD_BYTES:
+        if len(packed_configuration) > MAX_BOOTSTRAP_RECORD_BYTES:
             # The members publish their names and URLs as soon as the cluster runs.
             packed_configuration = pack_configuration(Configuration(members))
-        self._persist_founding_record(
-            FoundingRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
+        self._persist_bootstrap_record(
+            BootstrapRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
         )
         self._prepare_init_due_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
     def _collect_prepare_init_acks(self, now: int) -> list[str]:
         """Request the missing agreements. If all members have agreed, join the cluster."""
-        founding_record = self._founding_record
-        assert founding_record is not None
+        bootstrap_record = self._bootstrap_record
+        assert bootstrap_record is not None
         pending_members = [
             member
             for member in self._members
             if member != self._own_member and member.node_id not in self._prepare_init_acked_ids
         ]
         if not pending_members:
-            self._join_cluster(founding_record)
+            self._join_cluster(bootstrap_record)
             return []
         if now >= self._prepare_init_due_at:
             self._prepare_init_due_at = now + PREPARE_INIT_RETRY_MS
@@ -411,29 +410,29 @@ class Bootstrap(Handler):
                 seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
                     prepare_init = peer.PrepareInit(
-                        founding_record.cluster_id, founding_record.configuration, founding_record.wall_ms
+                        bootstrap_record.cluster_id, bootstrap_record.configuration, bootstrap_record.wall_ms
                     )
                     self._send(seed.edge, member.node_id, prepare_init)
         return [self._describe_pending_member(member, now) for member in pending_members]
 
-    def _persist_founding_record(self, founding_record: FoundingRecord) -> None:
-        self._data_dir.save_founding_record(founding_record)
-        self._adopt_founding_record(founding_record)
+    def _persist_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
+        self._data_dir.save_bootstrap_record(bootstrap_record)
+        self._adopt_bootstrap_record(bootstrap_record)
         self._seeds.cancel_requests(self._now)
 
-    def _adopt_founding_record(self, founding_record: FoundingRecord) -> None:
-        self._founding_record = founding_record
-        self._members = unpack_configuration(founding_record.configuration).members
+    def _adopt_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
+        self._bootstrap_record = bootstrap_record
+        self._members = unpack_configuration(bootstrap_record.configuration).members
         self._prepare_init_acked_ids.clear()
         self._rejection_reason_by_node.clear()
 
-    def _join_cluster(self, founding_record: FoundingRecord) -> None:
-        self._data_dir.join_cluster(founding_record.cluster_id)
+    def _join_cluster(self, bootstrap_record: BootstrapRecord) -> None:
+        self._data_dir.join_cluster(bootstrap_record.cluster_id)
         self.done = True
         self.wait_reason = ""
         log.info(
             "joined cluster %d with members %s",
-            founding_record.cluster_id,
+            bootstrap_record.cluster_id,
             ", ".join(map(_describe_member, self._members)),
         )
 
@@ -453,8 +452,8 @@ class Bootstrap(Handler):
         rejection = self._rejection_reason_by_node.get(member.node_id)
         return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
 
-    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:
-        member = next(member for member in self._members if member.node_id == founding_record.initialiser)
+    def _describe_initialiser_wait(self, bootstrap_record: BootstrapRecord, now: int) -> str:
+        member = next(member for member in self._members if member.node_id == bootstrap_record.initialiser)
         seed = self._seeds.find_by_node_id(member.node_id)
         reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
         if seed is not None and seed.has_recent_reply(now):

@@ -35,8 +35,8 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
+    BootstrapRecord,
     Configuration,
-    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -56,8 +56,8 @@ REJOIN_HINT = (
 log = logging.getLogger("danube_raft.members")
 
 
-def _has_joined_by_reservation(founding_record: FoundingRecord, node_id: int) -> bool:
-    configuration = unpack_configuration(founding_record.configuration)
+def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) -> bool:
+    configuration = unpack_configuration(bootstrap_record.configuration)
     return bool(configuration.reservations) and configuration.member(node_id) is None
 
 
@@ -71,7 +71,7 @@ class Discovery:
         self._nodes = nodes
         self._prober = prober
         self._outbox = outbox
-        member_kind = LEARNER if boot.founding is not None and boot.founding.learner else VOTER
+        member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
         own_row = configured_etcd_member(self._config, self._identity.node_id)
         self._join_message = peer.Join(
             member_kind,
@@ -83,7 +83,8 @@ class Discovery:
             own_row.name,
             own_row.peer_urls,
             own_row.client_urls,
-            boot.founding is not None and _has_joined_by_reservation(boot.founding, self._identity.node_id),
+            boot.bootstrap_record is not None
+            and _has_joined_by_reservation(boot.bootstrap_record, self._identity.node_id),
         )
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._config.raft_address)
@@ -274,7 +275,7 @@ class Discovery:
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
         else:
-            reply = reply_to_prepare_init(identity, self._boot.founding, request_header, message)
+            reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
         term = 0 if core is None else core.term
         header = peer.Header(identity.cluster_id, identity.node_id, request_header.sender, term, identity.boot_epoch)
         self._outbox.append((PEERS, (envelope, peer.pack(header, reply))))

@@ -105,7 +105,7 @@ class Consensus(Handler):
         """The index of the state that the state machine loaded at startup."""
         self._kv_outbox: list[local.Message] = []
         self._forwarding = Forwarding(identity, self._kv_outbox, self._send, wall_clock_ms, self._serve_member_request)
-        nodes = self._known_nodes = KnownNodes(config, identity, boot.founding, boot.keys)
+        nodes = self._known_nodes = KnownNodes(config, identity, boot.bootstrap_record, boot.keys)
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
         self._snapshot_coordinator = SnapshotCoordinator(config, self.outbox, self._send, nodes.describe_node)
@@ -320,16 +320,16 @@ class Consensus(Handler):
 
         A node without seeds is a single-node cluster. With seeds, only the initialiser writes the first entry.
         """
-        founding_record, node_id = self._boot.founding, self._identity.node_id
-        if founding_record is None:
+        bootstrap_record, node_id = self._boot.bootstrap_record, self._identity.node_id
+        if bootstrap_record is None:
             own_member = Member(
                 node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key
             )
             own_row = configured_etcd_member(self._config, node_id)
             configuration = Configuration((own_member,), etcd_members=(own_row,) if own_row.has_attributes else ())
             core.bootstrap(configuration, self._wall_clock_ms(), now)
-        elif founding_record.initialiser == node_id:
-            core.bootstrap(unpack_configuration(founding_record.configuration), founding_record.wall_ms, now)
+        elif bootstrap_record.initialiser == node_id:
+            core.bootstrap(unpack_configuration(bootstrap_record.configuration), bootstrap_record.wall_ms, now)
 
     # ---------------------------------------------------------------- kv-server
 

@@ -25,7 +25,7 @@ from danube_raft.node.handler import FromPeer, SetPeers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import NodeKeys
-from danube_raft.wire.entry import Configuration, FoundingRecord, Member, unpack_configuration
+from danube_raft.wire.entry import BootstrapRecord, Configuration, Member, unpack_configuration
 from danube_raft.wire.status import MemberStatus
 
 FORMER_MEMBER_LINK_TTL_MS = 5_000
@@ -54,16 +54,16 @@ class KnownNodes:
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
     def __init__(
-        self, config: Config, identity: Identity, founding_record: FoundingRecord | None, keys: NodeKeys | None = None
+        self, config: Config, identity: Identity, bootstrap_record: BootstrapRecord | None, keys: NodeKeys | None = None
     ) -> None:
         self._joining_node_public_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._identity = identity
-        self._founding_configuration = (
-            Configuration() if founding_record is None else unpack_configuration(founding_record.configuration)
+        self._bootstrap_configuration = (
+            Configuration() if bootstrap_record is None else unpack_configuration(bootstrap_record.configuration)
         )
-        self.configuration = self._founding_configuration
+        self.configuration = self._bootstrap_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
         self.remote_configuration = RemoteConfiguration(0, Configuration())
         """The newest committed configuration that another node has reported."""
@@ -78,7 +78,7 @@ class KnownNodes:
         """Address of each node that was known until recently, and when its link closes."""
         self.addresses: dict[int, str] = {}
         """The address of each node that this node is connected to, by id."""
-        self._public_keys = {member.node_id: member.key for member in self._founding_configuration.members}
+        self._public_keys = {member.node_id: member.key for member in self._bootstrap_configuration.members}
         """By ID: the public key of each node whose messages are accepted."""
         self._have_peers_changed = True
         self._last_message_at: dict[int, int] = {}
@@ -92,7 +92,7 @@ class KnownNodes:
     # ---------------------------------------------------------------- identities and addresses
 
     def update_configuration(self, configuration: Configuration) -> None:
-        self.configuration = configuration if configuration.members else self._founding_configuration
+        self.configuration = configuration if configuration.members else self._bootstrap_configuration
         self._node_id_by_address.clear()
         self._have_peers_changed = True
 

@@ -64,6 +64,6 @@ class KeyWaiters(PendingRequests[K]):
             ]
         return [waiter for _, waiter in sorted(matched_waiters)]
 
-    def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
-        self._waiter_ids_by_prefix.remove(ticket, self._prefixes_by_waiter_id.pop(ticket))
-        return super()._pop(ticket)
+    def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:
+        self._waiter_ids_by_prefix.remove(waiter_id, self._prefixes_by_waiter_id.pop(waiter_id))
+        return super()._pop(waiter_id)

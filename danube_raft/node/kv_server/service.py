@@ -268,9 +268,9 @@ class PendingRequests(Generic[K]):
         quota.queues.append(self)
         self.waiting_commands = self.waiting_bytes = 0
         self._requests: dict[int, tuple[K, ClientRequest]] = {}
-        """Requests by ticket, in arrival order."""
+        """Requests by waiter ID, in arrival order."""
         self._deadline_heap: list[tuple[int, int]] = []
-        """A heap of (deadline, ticket). Entries of removed requests are discarded lazily."""
+        """A heap of (deadline, waiter ID). Entries of removed requests are discarded lazily."""
         self._last_waiter_id = 0
 
     def __len__(self) -> int:
@@ -297,8 +297,8 @@ class PendingRequests(Generic[K]):
         waiter_ids = [waiter_id for waiter_id, (key, _) in self._requests.items() if predicate(key)]
         return [self._pop(waiter_id) for waiter_id in waiter_ids]
 
-    def _pop(self, ticket: int) -> tuple[K, ClientRequest]:
-        key, request = self._requests.pop(ticket)
+    def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:
+        key, request = self._requests.pop(waiter_id)
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
         self._quota.release(request)
@@ -308,9 +308,9 @@ class PendingRequests(Generic[K]):
         """Remove and return the requests whose deadline has passed."""
         overdue_requests = []
         while self._deadline_heap and self._deadline_heap[0][0] <= now:
-            _, ticket = heapq.heappop(self._deadline_heap)
-            if ticket in self._requests:
-                overdue_requests.append(self._pop(ticket))
+            _, waiter_id = heapq.heappop(self._deadline_heap)
+            if waiter_id in self._requests:
+                overdue_requests.append(self._pop(waiter_id))
         return overdue_requests
 
     def keys(self) -> list[K]:

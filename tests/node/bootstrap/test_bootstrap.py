@@ -23,8 +23,8 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
+    BootstrapRecord,
     Configuration,
-    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -57,15 +57,15 @@ def test_nodes_started_together_bootstrap_one_cluster(size):
     world = BootstrapWorld(size, size)
     start_all(world)
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
-    founding = world.hosts[0].data_dir.read_founding_record()
-    assert founding.initialiser == min(host.node_id for host in world.hosts)
-    assert all(host.data_dir.read_founding_record() == founding for host in world.hosts)
-    members = unpack_configuration(founding.configuration).members
+    bootstrap_record = world.hosts[0].data_dir.read_bootstrap_record()
+    assert bootstrap_record.initialiser == min(host.node_id for host in world.hosts)
+    assert all(host.data_dir.read_bootstrap_record() == bootstrap_record for host in world.hosts)
+    members = unpack_configuration(bootstrap_record.configuration).members
     assert [member.node_id for member in members] == sorted(host.node_id for host in world.hosts)
     assert {(member.kind, member.raft_addr, member.client_addr) for member in members} == {
         (VOTER, host.address, host.config.client_address) for host in world.hosts
     }
-    assert 1_700_000_000_000 <= founding.wall_ms <= 1_700_000_000_000 + world.now
+    assert 1_700_000_000_000 <= bootstrap_record.wall_ms <= 1_700_000_000_000 + world.now
 
 
 def test_wait_reason_for_silent_seed_mentions_cluster_key():
@@ -285,10 +285,10 @@ def heal(world):
 def test_restarted_initialiser_resumes_its_bootstrap():
     world = start_with_partition(9, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
-    founding = host_1.data_dir.read_founding_record()
-    assert founding is not None
-    assert host_2.data_dir.read_founding_record() == founding
-    assert host_3.data_dir.read_founding_record() is None
+    bootstrap_record = host_1.data_dir.read_bootstrap_record()
+    assert bootstrap_record is not None
+    assert host_2.data_dir.read_bootstrap_record() == bootstrap_record
+    assert host_3.data_dir.read_bootstrap_record() is None
     assert not world.completed_clusters
     assert host_1.waiting == "waiting for h3:1 (node 30) to respond"
     host_1.crash()
@@ -296,10 +296,10 @@ def test_restarted_initialiser_resumes_its_bootstrap():
     assert host_2.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
     host_1.start()
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert host_1.data_dir.read_founding_record() == founding
+    assert host_1.data_dir.read_bootstrap_record() == bootstrap_record
     world.cut_links = set()
     await_single_cluster(world)
-    assert host_1.data_dir.read_founding_record() == founding
+    assert host_1.data_dir.read_bootstrap_record() == bootstrap_record
 
 
 def test_member_down_during_bootstrap_joins_later():
@@ -330,26 +330,26 @@ def test_member_wiped_before_prepare_init_restarts_bootstrap():
     world = BootstrapWorld(12, node_ids=[10, 20, 30])
     host_1, host_2, host_3 = world.hosts
     start_all(world)
-    assert world.run(lambda: host_1.data_dir.read_founding_record() is not None, BOOTSTRAP_TIMEOUT_MS)
-    first = host_1.data_dir.read_founding_record()
-    assert host_3.data_dir.read_founding_record() is None
+    assert world.run(lambda: host_1.data_dir.read_bootstrap_record() is not None, BOOTSTRAP_TIMEOUT_MS)
+    first = host_1.data_dir.read_bootstrap_record()
+    assert host_3.data_dir.read_bootstrap_record() is None
     host_3.crash()
     host_3.wipe(25)
     world.run_for(BOOTSTRAP_TIMEOUT_MS)
-    assert host_2.data_dir.read_founding_record() == first
+    assert host_2.data_dir.read_bootstrap_record() == first
     assert not world.completed_clusters
     host_3.start()
     assert await_single_cluster(world) == {10, 20, 25}
-    assert host_1.data_dir.read_founding_record() != first
+    assert host_1.data_dir.read_bootstrap_record() != first
 
 
 def test_member_wiped_after_prepare_init_restarts_bootstrap():
     world = start_with_partition(13, partitioned_index=1)
     host_1, host_2, host_3 = world.hosts
-    first = host_1.data_dir.read_founding_record()
+    first = host_1.data_dir.read_bootstrap_record()
     assert first is not None
-    assert host_3.data_dir.read_founding_record() == first
-    assert host_2.data_dir.read_founding_record() is None
+    assert host_3.data_dir.read_bootstrap_record() == first
+    assert host_2.data_dir.read_bootstrap_record() is None
     host_3.crash()
     host_3.wipe(5)
     host_3.start()
@@ -359,9 +359,9 @@ def test_member_wiped_after_prepare_init_restarts_bootstrap():
     assert host_1.waiting == "waiting for h2:1 to respond"
     heal(world)
     assert await_single_cluster(world) == {5, 10, 20}
-    founding = host_1.data_dir.read_founding_record()
-    assert founding != first
-    assert founding.initialiser == 10
+    bootstrap_record = host_1.data_dir.read_bootstrap_record()
+    assert bootstrap_record != first
+    assert bootstrap_record.initialiser == 10
 
 
 def test_restarted_initialiser_detects_replaced_member():
@@ -382,7 +382,7 @@ def test_restarted_initialiser_detects_replaced_member():
 def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     world = start_with_partition(17, partitioned_index=2)
     host_1, host_2, host_3 = world.hosts
-    assert host_2.data_dir.read_founding_record() == host_1.data_dir.read_founding_record() is not None
+    assert host_2.data_dir.read_bootstrap_record() == host_1.data_dir.read_bootstrap_record() is not None
     host_3.crash()
     for host in (host_1, host_2):
         host.crash()
@@ -401,7 +401,7 @@ def test_losing_bootstrap_initialiser_blocks_members_until_they_are_wiped():
     start_all(world)
     assert world.run(
         lambda: (
-            host_2.data_dir.read_founding_record() is not None and host_3.data_dir.read_founding_record() is not None
+            host_2.data_dir.read_bootstrap_record() is not None and host_3.data_dir.read_bootstrap_record() is not None
         ),
         BOOTSTRAP_TIMEOUT_MS,
     )
@@ -428,7 +428,7 @@ def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
-    host.data_dir.save_founding_record(FoundingRecord(cluster_id, host.node_id, packed, 1))
+    host.data_dir.save_bootstrap_record(BootstrapRecord(cluster_id, host.node_id, packed, 1))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -443,8 +443,8 @@ def test_lowest_id_wins_among_racing_initialisers(seed):
         host.start()
     assert world.run(world.have_all_joined, 10 * MINUTE_MS)
     assert len({host.cluster_id for host in world.hosts}) == 1
-    founding = world.hosts[0].data_dir.read_founding_record()
-    assert founding.initialiser == min(host.node_id for host in initialisers)
+    bootstrap_record = world.hosts[0].data_dir.read_bootstrap_record()
+    assert bootstrap_record.initialiser == min(host.node_id for host in initialisers)
 
 
 def test_wiped_member_rejoins_its_running_cluster():
@@ -481,8 +481,8 @@ def inject_faults(world, steps):
             had_other_seed_lists = True
             host.start(tuple(rng.sample(world.addresses, rng.randint(1, len(world.addresses)))))
         elif kind == "plan" and not host.up and not host.cluster_id:
-            founding = host.data_dir.read_founding_record()
-            if founding is None or founding.initialiser == host.node_id:
+            bootstrap_record = host.data_dir.read_bootstrap_record()
+            if bootstrap_record is None or bootstrap_record.initialiser == host.node_id:
                 with contextlib.suppress(CrashError):
                     bind_to_own_plan(world, host, world.new_id())
         elif kind == "cut":
@@ -607,7 +607,7 @@ def test_invalid_prepare_init_is_rejected(sender, configuration, expected_text):
     reply = send_prepare_init(start_bootstrap(data_dir), sender, peer.PrepareInit(77, configuration, 1))
     assert not reply.promised
     assert expected_text in reply.reason
-    assert data_dir.read_founding_record() is None
+    assert data_dir.read_bootstrap_record() is None
 
 
 def test_node_accepts_repeated_prepare_init_but_rejects_conflicting_one():
@@ -617,7 +617,7 @@ def test_node_accepts_repeated_prepare_init_but_rejects_conflicting_one():
         assert send_prepare_init(node, 20, peer.PrepareInit(77, VALID_CONFIGURATION, 1)) == peer.PrepareInitReply(
             True, "", 77
         )
-    assert data_dir.read_founding_record() == FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
+    assert data_dir.read_bootstrap_record() == BootstrapRecord(77, 20, VALID_CONFIGURATION, 1)
     for message in (peer.PrepareInit(78, VALID_CONFIGURATION, 1), peer.PrepareInit(77, VALID_CONFIGURATION, 2)):
         reply = send_prepare_init(node, 20, message)
         assert not reply.promised
@@ -663,7 +663,7 @@ def take_probe_nonce(node, now):
 
 def test_reply_to_pre_restart_probe_does_not_cancel_bootstrap_agreement():
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
     earlier_start, later_start = (Bootstrap(CONFIG, data_dir, rng.randrange, lambda: 5) for _ in range(2))
     old_nonce, new_nonce = take_probe_nonce(earlier_start, 0), take_probe_nonce(later_start, 0)
@@ -685,7 +685,7 @@ def deliver_node_info(node, nonce, cluster_id, *, initialised=False, node_id=20)
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_node_may_join_other_cluster_after_initialiser_abandons_bootstrap(cluster_id):
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 77)
     assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
@@ -695,13 +695,13 @@ def test_node_may_join_other_cluster_after_initialiser_abandons_bootstrap(cluste
         assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
     else:
         # No node is bound, and this one has the lowest ID.
-        founding = data_dir.read_founding_record()
-        assert founding.initialiser == 10
+        bootstrap_record = data_dir.read_bootstrap_record()
+        assert bootstrap_record.initialiser == 10
 
 
 def test_node_waits_for_cluster_it_agreed_to_join_and_ignores_others():
     data_dir = MemoryDataDir(10)
-    data_dir.save_founding_record(FoundingRecord(77, 20, VALID_CONFIGURATION, 1))
+    data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         deliver_node_info(
@@ -719,37 +719,39 @@ def test_initialiser_ignores_prepare_acks_from_other_cluster_or_non_member():
     data_dir = MemoryDataDir(10)
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     deliver_node_info(node, take_probe_nonce(node, 0), 0)
-    founding = data_dir.read_founding_record()
+    bootstrap_record = data_dir.read_bootstrap_record()
     ((edge, request),) = node.outbox
     assert (edge, request.header.receiver) == (SEED_EDGE, 20)
-    assert request.message == peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)
+    assert request.message == peer.PrepareInit(
+        bootstrap_record.cluster_id, bootstrap_record.configuration, bootstrap_record.wall_ms
+    )
 
     def deliver_prepare_reply(sender, promised, cluster_id):
         reply = peer.PrepareInitReply(promised, "" if promised else "not today", cluster_id)
         node.receive(SEED_EDGE, FromPeer((), peer.Header(0, sender, 10, 0, 0), reply), node._now)
         node.tick(node._now)
 
-    deliver_prepare_reply(20, True, founding.cluster_id + 1)
-    deliver_prepare_reply(30, True, founding.cluster_id)
+    deliver_prepare_reply(20, True, bootstrap_record.cluster_id + 1)
+    deliver_prepare_reply(30, True, bootstrap_record.cluster_id)
     assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join")
-    deliver_prepare_reply(20, False, founding.cluster_id)
+    deliver_prepare_reply(20, False, bootstrap_record.cluster_id)
     assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
-    deliver_prepare_reply(20, True, founding.cluster_id)
+    deliver_prepare_reply(20, True, bootstrap_record.cluster_id)
     assert node.done
-    assert data_dir.read_identity().cluster_id == founding.cluster_id
+    assert data_dir.read_identity().cluster_id == bootstrap_record.cluster_id
 
 
-def test_running_member_accepts_only_bootstrap_request_that_founded_it():
-    founding = FoundingRecord(77, 20, VALID_CONFIGURATION, 1)
+def test_running_member_accepts_only_request_that_bootstrapped_it():
+    bootstrap_record = BootstrapRecord(77, 20, VALID_CONFIGURATION, 1)
     identity = Identity(10, 77, 3)
     message, header = peer.PrepareInit(77, VALID_CONFIGURATION, 1), peer.Header(0, 20, 10, 0, 0)
-    assert reply_to_prepare_init(identity, founding, header, message) == peer.PrepareInitReply(True, "", 77)
+    assert reply_to_prepare_init(identity, bootstrap_record, header, message) == peer.PrepareInitReply(True, "", 77)
     for rejection in (
         reply_to_prepare_init(identity, None, header, message),
-        reply_to_prepare_init(identity, founding, header._replace(sender=30), message),
-        reply_to_prepare_init(identity, founding, header, message._replace(cluster_id=78)),
-        reply_to_prepare_init(identity, founding, header, message._replace(configuration=b"")),
-        reply_to_prepare_init(identity._replace(cluster_id=5), founding, header, message),
+        reply_to_prepare_init(identity, bootstrap_record, header._replace(sender=30), message),
+        reply_to_prepare_init(identity, bootstrap_record, header, message._replace(cluster_id=78)),
+        reply_to_prepare_init(identity, bootstrap_record, header, message._replace(configuration=b"")),
+        reply_to_prepare_init(identity._replace(cluster_id=5), bootstrap_record, header, message),
     ):
         assert not rejection.promised
         assert "node 10 already belongs to cluster" in rejection.reason

@@ -14,8 +14,8 @@ from danube_raft.wire.entry import EtcdMember, pack_configuration, unpack_config
 MINUTE_MS = 60_000
 
 
-def founding_configuration(host):
-    return unpack_configuration(host.data_dir.read_founding_record().configuration)
+def bootstrap_configuration(host):
+    return unpack_configuration(host.data_dir.read_bootstrap_record().configuration)
 
 
 def start_named_hosts(world):
@@ -29,7 +29,7 @@ def test_first_configuration_has_the_names_and_urls_of_all_seeds():
     world = BootstrapWorld(1, 2, [10, 20])
     start_named_hosts(world)
     rows = (EtcdMember(10, 10, "h1", ("https://h1:1",)), EtcdMember(20, 20, "h2", ("https://h2:1",)))
-    assert [founding_configuration(host).etcd_members for host in world.hosts] == [rows, rows]
+    assert [bootstrap_configuration(host).etcd_members for host in world.hosts] == [rows, rows]
 
 
 def test_first_configuration_has_no_table_if_a_seed_is_older(monkeypatch):
@@ -42,7 +42,7 @@ def test_first_configuration_has_no_table_if_a_seed_is_older(monkeypatch):
     monkeypatch.setattr(Bootstrap, "_node_info", node_info_of_mixed_versions)
     world = BootstrapWorld(1, 3, [10, 20, 30])
     start_named_hosts(world)
-    assert [founding_configuration(host).etcd_members for host in world.hosts] == [()] * 3
+    assert [bootstrap_configuration(host).etcd_members for host in world.hosts] == [()] * 3
 
 
 @pytest.mark.parametrize("existing_ids", [{10}, {30}, {10, 20, 30}])
@@ -55,7 +55,7 @@ def test_node_that_may_not_bootstrap_neither_starts_nor_accepts_a_cluster(existi
     assert not world.completed_clusters
     for host in world.hosts:
         if host.node_id in existing_ids:
-            assert host.data_dir.read_founding_record() is None
+            assert host.data_dir.read_bootstrap_record() is None
             assert "because may_bootstrap is false" in host.waiting
 
 
@@ -73,9 +73,9 @@ def test_waiting_node_joins_once_its_address_is_reserved():
     second.start()
     world.run_for(MINUTE_MS)
     assert second.waiting.endswith("etcdctl member add b --peer-urls http://h2:1")
-    # A host of this world reports its founding record as the committed configuration.
-    reserved = founding_configuration(first)._replace(etcd_members=(EtcdMember(7, peer_urls=("https://H2:1",)),))
-    record = first.data_dir.read_founding_record()._replace(configuration=pack_configuration(reserved))
-    first.data_dir.read_founding_record = lambda: record
+    # A host of this world reports its bootstrap record as the committed configuration.
+    reserved = bootstrap_configuration(first)._replace(etcd_members=(EtcdMember(7, peer_urls=("https://H2:1",)),))
+    record = first.data_dir.read_bootstrap_record()._replace(configuration=pack_configuration(reserved))
+    first.data_dir.read_bootstrap_record = lambda: record
     assert world.run(world.have_all_joined, MINUTE_MS)
-    assert (second.cluster_id, founding_configuration(second).reservations) == (first.cluster_id, (EtcdMember(7),))
+    assert (second.cluster_id, bootstrap_configuration(second).reservations) == (first.cluster_id, (EtcdMember(7),))

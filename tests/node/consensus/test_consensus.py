@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 import pytest
-from stepped_consensus import CLUSTER, EMPTY_LOG, FOUNDING, SteppedConsensus, make_follower
+from stepped_consensus import BOOTSTRAP_RECORD, CLUSTER, EMPTY_LOG, SteppedConsensus, make_follower
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
@@ -148,7 +148,7 @@ def test_read_only_follower_does_not_count_toward_read_index_quorum():
 
 def test_status_is_served_during_log_recovery():
     """Recovering a few hundred thousand entries takes seconds, and an operator may check on the node."""
-    boot = Boot(Config(), Identity(2, CLUSTER, 4), FOUNDING)
+    boot = Boot(Config(), Identity(2, CLUSTER, 4), BOOTSTRAP_RECORD)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.StatusRequest(7), 1)
     handler.tick(1)
@@ -174,17 +174,17 @@ def test_misaddressed_or_non_member_message_is_rejected(header):
 def test_only_initialiser_writes_first_entry():
     first, second = (SteppedConsensus(1, recovered=EMPTY_LOG), SteppedConsensus(2, recovered=EMPTY_LOG))
     (write, *_) = first.pop_sent(local.Write)
-    assert [(entry.index, entry.payload) for entry in write.entries] == [(1, FOUNDING.configuration)]
+    assert [(entry.index, entry.payload) for entry in write.entries] == [(1, BOOTSTRAP_RECORD.configuration)]
     assert second.pop_sent(local.Write) == []
     second.advance(FIRST_LOG_DELAY_MS)
     assert second.pop_peer_messages(peer.RequestPreVote) == [], "a node without a configuration must not campaign"
 
 
-def test_founding_member_with_empty_log_accepts_entries():
+def test_initial_member_with_empty_log_accepts_entries():
     node = SteppedConsensus(2, recovered=EMPTY_LOG)
     assert node.pop_sent(SetPeers) == [SetPeers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
     node.term = 2
-    entry = Entry(1, 1, 2, 0, 5, (0, 0, 0), FOUNDING.configuration)
+    entry = Entry(1, 1, 2, 0, 5, (0, 0, 0), BOOTSTRAP_RECORD.configuration)
     node.receive_from_peer(1, peer.AppendEntries(0, 0, 0, 0, (entry,)))
     assert node.pop_peer_messages(peer.AppendReply) == [(1, peer.AppendReply(True, 1, 0, 0, True))]
     assert node.pop_sent(SetPeers) == [], "nothing has changed"

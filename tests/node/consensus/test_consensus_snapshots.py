@@ -10,9 +10,9 @@ from dataclasses import replace
 
 import pytest
 from stepped_consensus import (
+    BOOTSTRAP_RECORD,
     CHAIN,
     CLUSTER,
-    FOUNDING,
     LARGER_CONFIGURATION,
     SHA,
     SILENCE_MS,
@@ -58,7 +58,7 @@ def test_startup_loads_newest_snapshot_matching_the_log(points, expected_point):
 
 
 def test_startup_snapshot_is_chosen_only_after_log_recovery():
-    boot = Boot(SMALL_LIMITS, Identity(2, CLUSTER, 4), FOUNDING)
+    boot = Boot(SMALL_LIMITS, Identity(2, CLUSTER, 4), BOOTSTRAP_RECORD)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.SnapshotsFound(((8, 1),)), 1)
     handler.tick(1)
@@ -127,15 +127,15 @@ def test_log_is_not_purged_while_only_one_snapshot_exists():
 def test_log_is_purged_up_to_older_snapshot():
     """If the newest snapshot turns out to be corrupt, the previous one is loaded and needs the entries after it."""
     node = make_follower()
-    assert take_snapshots(node, 10, 15) == [local.Purge(10, 100, FOUNDING.configuration)]
+    assert take_snapshots(node, 10, 15) == [local.Purge(10, 100, BOOTSTRAP_RECORD.configuration)]
     assert node.handler.report(node.now)["purged_index"] == 10
     assert node.handler.report(node.now)["snapshot_index"] == 15
-    assert take_snapshots(node, 20) == [local.Purge(15, 150, FOUNDING.configuration)]
+    assert take_snapshots(node, 20) == [local.Purge(15, 150, BOOTSTRAP_RECORD.configuration)]
 
 
 def test_log_purge_keeps_tail_entries_before_newest_snapshot():
     node = make_follower(replace(SMALL_LIMITS, snapshot_tail_entries=7))
-    assert take_snapshots(node, 10, 15) == [local.Purge(8, 0, FOUNDING.configuration)]
+    assert take_snapshots(node, 10, 15) == [local.Purge(8, 0, BOOTSTRAP_RECORD.configuration)]
 
 
 def test_log_tail_kept_after_purge_is_limited_in_bytes():
@@ -166,7 +166,7 @@ def test_purge_records_configuration_at_purged_index():
     newer_entry = Entry(21, 2, 2, 210, 0, NO_ORIGIN, LARGER_CONFIGURATION)
     node.receive_from_peer(1, peer.AppendEntries(20, 2, 25, 0, (newer_entry, *entries(22, 25))))
     node.receive(KV, local.Applied(25))
-    assert take_snapshots(node, 18, 25) == [local.Purge(18, 180, FOUNDING.configuration)]
+    assert take_snapshots(node, 18, 25) == [local.Purge(18, 180, BOOTSTRAP_RECORD.configuration)]
     node.receive_from_peer(1, peer.AppendEntries(25, 2, 30, 0, entries(26, 30)))
     node.receive(KV, local.Applied(30))
     assert take_snapshots(node, 30) == [local.Purge(25, 250, LARGER_CONFIGURATION)]
@@ -196,7 +196,7 @@ def test_peer_needing_purged_entries_gets_newest_snapshot():
     assert node.peek(local.ReadChunk) == [local.ReadChunk(15, 2, 0, 100)]
     ((to, message),) = complete_chunk_reads(node, b"x" * 250)
     assert to == 3
-    assert message == peer.SnapshotChunk(15, 2, CHAIN, 250, SHA, 150, FOUNDING.configuration, 0, b"x" * 100)
+    assert message == peer.SnapshotChunk(15, 2, CHAIN, 250, SHA, 150, BOOTSTRAP_RECORD.configuration, 0, b"x" * 100)
     (row,) = [row for row in node.handler.report(node.now)["members"] if row["node_id"] == 3]
     assert row["progress"] == "snapshot"
 
@@ -297,7 +297,7 @@ def leader_with_pinned_log(config=SMALL_LIMITS):
     node = leader_with_purged_log(snapshots=(5, 10), config=config)
     take_chunk_offsets(node)
     node.sent.clear()
-    assert take_snapshots(node, 15, 20) == [local.Purge(10, 100, FOUNDING.configuration)]
+    assert take_snapshots(node, 15, 20) == [local.Purge(10, 100, BOOTSTRAP_RECORD.configuration)]
     deliver_chunk_reply(node, 250, installed=True, index=10)
     node.receive_from_peer(3, peer.HeartbeatReply(0, 10, 2, True))
     return node

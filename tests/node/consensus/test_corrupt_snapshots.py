@@ -7,7 +7,7 @@ from kv_snapshots import encode_snapshot
 from snapshot_store import CLUSTER, add_snapshot, flip_bit, open_store
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_consensus import (
-    FOUNDING,
+    BOOTSTRAP_RECORD,
     SMALL_LIMITS,
     SteppedConsensus,
     complete_chunk_reads,
@@ -145,7 +145,7 @@ def test_log_is_not_purged_until_two_usable_snapshots_exist():
         node.receive(KV, local.Propose(index, b"batch"))
     node.receive_from_peer(1, peer.AppendReply(True, 22, 0, 0, True))
     node.receive(KV, local.Applied(22))
-    assert take_snapshots(node, 22) == [local.Purge(20, 200, FOUNDING.configuration)]
+    assert take_snapshots(node, 22) == [local.Purge(20, 200, BOOTSTRAP_RECORD.configuration)]
 
 
 # ---------------------------------------------------------------- kv-server

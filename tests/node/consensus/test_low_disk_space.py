@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import FOUNDING, SteppedConsensus
+from stepped_consensus import BOOTSTRAP_RECORD, SteppedConsensus
 from stepped_node import SteppedNode
 
 from danube_raft.config import MIB, Config
@@ -69,7 +69,7 @@ def test_last_snapshot_size_raises_low_space_threshold():
     node = SteppedConsensus()
     free_space = local.FreeSpace(3_000 * MIB)
     node.receive(LOG, free_space)
-    node.receive(KV, local.SnapshotDone(1, 1, bytes(16), 1_501 * MIB, bytes(32), 10, FOUNDING.configuration))
+    node.receive(KV, local.SnapshotDone(1, 1, bytes(16), 1_501 * MIB, bytes(32), 10, BOOTSTRAP_RECORD.configuration))
     node.receive(LOG, free_space)
     assert low_space_updates(node) == [True]
 

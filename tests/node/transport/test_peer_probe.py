@@ -17,7 +17,7 @@ from danube_raft.node.transport.peer_probe import probe_seeds
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
-from danube_raft.wire.entry import FoundingRecord
+from danube_raft.wire.entry import BootstrapRecord
 
 WAIT_S = 20.0
 HEADER = peer.Header(0, 1, 0, 0, 0)
@@ -98,7 +98,7 @@ class BootstrapThread:
         with locked_data_dir(self._config, inheritable=False) as data_dir:
             self.result = ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),))
             identity = data_dir.read_identity()
-            self.stored_state = (identity.cluster_id, data_dir.read_founding_record())
+            self.stored_state = (identity.cluster_id, data_dir.read_bootstrap_record())
 
     def join(self, *, stop):
         if stop:
@@ -115,7 +115,7 @@ def test_node_with_unfinished_bootstrap_fails_to_start_without_seeds(tmp_path):
     bootstrap.join(stop=True)
     assert (bootstrap.result, bootstrap.stored_state) == (False, (0, None))
     with locked_data_dir(config_1, inheritable=False) as data_dir:
-        data_dir.save_founding_record(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
+        data_dir.save_bootstrap_record(BootstrapRecord(77, 5, b"\x93\x90\x90\x90", 1))
         without_seeds = replace(config_1, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             ensure_cluster(without_seeds, data_dir, ())
@@ -126,8 +126,8 @@ def test_existing_member_starts_regardless_of_seed_nodes_setting(tmp_path):
     bootstrap = BootstrapThread(config_1)
     bootstrap.join(stop=False)
     assert bootstrap.result
-    cluster_id, founding = bootstrap.stored_state
-    assert founding.cluster_id == cluster_id > 0
+    cluster_id, bootstrap_record = bootstrap.stored_state
+    assert bootstrap_record.cluster_id == cluster_id > 0
     with locked_data_dir(config_1, inheritable=False) as data_dir:
         for seeds in ((), ("a:1",)):
             assert ensure_cluster(replace(config_1, seed_nodes=seeds), data_dir, ())

@@ -79,10 +79,10 @@ class ClusterView:
     acknowledgements remain valid. `committed[i]` is the committed entry at index i + 1.
     """
 
-    def __init__(self, founders):
+    def __init__(self, initial_voters):
         self.replicas = defaultdict(ReplicaView)
-        self.configurations = ConfigurationHistory(founders)
-        self._initial_voters = founders
+        self.configurations = ConfigurationHistory(initial_voters)
+        self._initial_voters = initial_voters
         self.committed = []
         self.configuration = Configuration()
         """The newest committed configuration. Empty until the first is committed."""
@@ -91,7 +91,7 @@ class ClusterView:
 
     @property
     def voters(self):
-        """The voters of the newest committed configuration; before there is one, the founders."""
+        """The voters of the newest committed configuration; before there is one, the initial voters."""
         return self.configuration.voters or self._initial_voters
 
     def observe(self, fact):

@@ -46,10 +46,10 @@ class _ConfigurationEntry(NamedTuple):
 
 
 class ConfigurationHistory:
-    """Every configuration that was ever in a log. Before the first, `founders` vote. A log is a list of terms."""
+    """Every configuration that was ever in a log. Before the first, `initial_voters` vote. A log is a list of terms."""
 
-    def __init__(self, founders):
-        self._initial_voters = VoterSet(founders)
+    def __init__(self, initial_voters):
+        self._initial_voters = VoterSet(initial_voters)
         self._entries = []
 
     def record_entries(self, entries):

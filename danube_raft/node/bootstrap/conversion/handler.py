@@ -42,9 +42,9 @@ from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
+    BootstrapRecord,
     Configuration,
     EtcdMember,
-    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -81,7 +81,7 @@ class Participant(NamedTuple):
 class Plan(NamedTuple):
     """This node's own plan, from the start of its converter."""
 
-    founding_record: FoundingRecord
+    bootstrap_record: BootstrapRecord
     converter: Converter
 
 
@@ -136,26 +136,26 @@ class ConversionBootstrap(Bootstrap):
             offer = offer._replace(progress=self._plan.converter.progress, revision=self._plan.converter.revision)
         return super()._node_info(nonce)._replace(conversion_offer=codec.pack(offer))
 
-    def _describe_founding_conflict(self, requested_record: FoundingRecord) -> str | None:
-        if requested_record != self._founding_record and requested_record.initialiser != self._source_id:
+    def _describe_bootstrap_conflict(self, requested_record: BootstrapRecord) -> str | None:
+        if requested_record != self._bootstrap_record and requested_record.initialiser != self._source_id:
             return "it holds data of etcd, and has yet to see that the initiator has converted a complete copy"
-        return super()._describe_founding_conflict(requested_record)
+        return super()._describe_bootstrap_conflict(requested_record)
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:  # noqa: ARG002
         return peer.PrepareInitReply(False, "it holds data of etcd: empty its data directory", message.cluster_id)
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
-        founding_record = self._founding_record
+        bootstrap_record = self._bootstrap_record
         super()._handle_node_info(info)
-        if founding_record is None or self.done:
+        if bootstrap_record is None or self.done:
             return
         is_initialiser_replaced = bool(info.conversion_offer) and any(
-            member.node_id == founding_record.initialiser != info.node_id and member.raft_addr == info.raft_addr
+            member.node_id == bootstrap_record.initialiser != info.node_id and member.raft_addr == info.raft_addr
             for member in self._members
             if member != self._own_member
         )
-        if self._founding_record is None or is_initialiser_replaced:
-            self._discard_founding_record()
+        if self._bootstrap_record is None or is_initialiser_replaced:
+            self._discard_bootstrap_record()
 
     # ---------------------------------------------------------------- steps
 
@@ -163,9 +163,9 @@ class ConversionBootstrap(Bootstrap):
         self._source_id = 0
         if self.error is not None:
             return self._await_exits(now)
-        founding_record = self._founding_record
-        if founding_record is not None and founding_record.initialiser != self._own_member.node_id:
-            return [self._describe_initialiser_wait(founding_record, now)]
+        bootstrap_record = self._bootstrap_record
+        if bootstrap_record is not None and bootstrap_record.initialiser != self._own_member.node_id:
+            return [self._describe_initialiser_wait(bootstrap_record, now)]
         if running_nodes := self._seeds.running_nodes(now):
             self._abandon_plan()
             return self._join_converted_cluster(running_nodes, now)
@@ -292,7 +292,7 @@ class ConversionBootstrap(Bootstrap):
         """As the source, compare the databases, convert this node's, and then request the agreements."""
         # The plan lists learners as voters, because only the first snapshot determines a member's kind.
         planned_members = pack_configuration(Configuration(tuple(participant.member for participant in participants)))
-        if self._plan is None or self._plan.founding_record.configuration != planned_members:
+        if self._plan is None or self._plan.bootstrap_record.configuration != planned_members:
             self._abandon_plan()
             try:
                 if wait_reason := self._compare_databases(participants):
@@ -301,11 +301,11 @@ class ConversionBootstrap(Bootstrap):
                 return self._fail(error, now)
             cluster_id, node_id = 1 + self._random_below(NODE_ID_LIMIT - 1), self._own_member.node_id
             self._plan = Plan(
-                FoundingRecord(cluster_id, node_id, planned_members, self._wall_clock_ms()),
+                BootstrapRecord(cluster_id, node_id, planned_members, self._wall_clock_ms()),
                 self._start_converter(_create_task(node_id, cluster_id, self._report, participants)),
             )
-        founding_record, converter = self._plan
-        if self._founding_record is None:
+        bootstrap_record, converter = self._plan
+        if self._bootstrap_record is None:
             converter.poll()
             if converter.error is not None:
                 return self._fail(converter.error, now)
@@ -313,7 +313,7 @@ class ConversionBootstrap(Bootstrap):
                 return [f"converting etcd's data: {converter.progress}"]
             log.info("converted etcd's data at revision %d", converter.revision)
             self._staging_dir.converted_revision = converter.revision
-            self._persist_founding_record(founding_record)
+            self._persist_bootstrap_record(bootstrap_record)
         return self._collect_prepare_init_acks(now)
 
     def _close_hasher(self) -> None:
@@ -328,12 +328,12 @@ class ConversionBootstrap(Bootstrap):
 
     def _abandon_plan(self) -> None:
         self._close_converter()
-        if self._founding_record is not None and self._founding_record.initialiser == self._own_member.node_id:
-            self._discard_founding_record()
+        if self._bootstrap_record is not None and self._bootstrap_record.initialiser == self._own_member.node_id:
+            self._discard_bootstrap_record()
 
-    def _discard_founding_record(self) -> None:
-        self._staging_dir.discard_founding_record()
-        self._founding_record, self._members = None, ()
+    def _discard_bootstrap_record(self) -> None:
+        self._staging_dir.discard_bootstrap_record()
+        self._bootstrap_record, self._members = None, ()
 
     def _join_converted_cluster(self, running_nodes: list[peer.NodeInfo], now: int) -> list[str]:
         """Join a cluster that already runs, if that cannot discard newer data of etcd.
@@ -404,8 +404,8 @@ class ConversionBootstrap(Bootstrap):
             now,
         )
 
-    def _describe_initialiser_wait(self, founding_record: FoundingRecord, now: int) -> str:
-        address = next(member.raft_addr for member in self._members if member.node_id == founding_record.initialiser)
+    def _describe_initialiser_wait(self, bootstrap_record: BootstrapRecord, now: int) -> str:
+        address = next(member.raft_addr for member in self._members if member.node_id == bootstrap_record.initialiser)
         return self._describe_member_wait(
             f"waiting for {address} to start the cluster with the converted data",
             "If that member or its data is gone permanently, return the other members to etcd",

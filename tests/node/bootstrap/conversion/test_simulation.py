@@ -80,7 +80,7 @@ def test_report_does_not_outlive_run_of_etcd(world):
         host.crash()
     assert world.run_etcd(others)
     converge(world)
-    assert source.founding_record.initialiser != source.identity.node_id
+    assert source.bootstrap_record.initialiser != source.identity.node_id
 
 
 def test_stopped_members_stay_fenced_after_agreeing(world):
@@ -121,7 +121,7 @@ def test_lagging_member_is_not_the_source(world):
     lagging, *others = world.hosts
     assert world.run_etcd(others)
     converge(world)
-    assert lagging.founding_record.initialiser != lagging.identity.node_id
+    assert lagging.bootstrap_record.initialiser != lagging.identity.node_id
 
 
 @pytest.mark.parametrize("cause", ["provably", "out of memory"])
