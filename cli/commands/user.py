@@ -262,11 +262,12 @@ def _remove_user_if_rejected(
 
 def _check_snapshot_permission_supported(store: MetadataStore) -> None:
     """Raise ProtocolVersion below feature level 4. A node of an older release would report only a surplus argument."""
-    from danube_raft.wire.feature_levels import feature_level_error
+    from danube_raft.wire import features
+    from danube_raft.wire.feature_gate import feature_level_error
 
     store.revision(consistency="linearizable")
-    if store.status().get("feature_level", 1) < 4:
-        raise feature_level_error("the snapshot permission", 4)
+    if store.status().get("feature_level", 1) < features.SNAPSHOT_PERMISSION:
+        raise feature_level_error("the snapshot permission", features.SNAPSHOT_PERMISSION)
 
 
 def _set_user(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.wire import features
 
 from ..output import format_duration
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -69,7 +70,7 @@ def check_versions(survey: Survey) -> list[Finding]:
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
         upgrade_blocking_keys_text = "the key /danube-raft/hold-feature-level"
-        if feature_level == 1:
+        if feature_level < features.RESERVED_KEYS:
             upgrade_blocking_keys_text += " or a key below /danube-raft/counters/"
         advice = (
             "the level rises automatically once all members are upgraded, "

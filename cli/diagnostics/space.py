@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
-from danube_raft.wire.cluster_operations import QuotaSetOp
+from danube_raft.wire import features
 from danube_raft.wire.status import NodeStatus, QuotaStatus
 
 from ..output import format_bytes
@@ -63,7 +63,7 @@ def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list
 def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
     """Report each node whose setting `quota_bytes` has no effect."""
     findings = []
-    required_level = QuotaSetOp.declaration.feature_level
+    required_level = features.STORED_QUOTA
     for node in survey.responding_nodes:
         configured_bytes = node.status.get("configured_quota_bytes", 0)
         if configured_bytes in (0, quota_bytes):

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 from danube_raft.client.transaction import Key
 from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire.byte_key import key_bytes, to_key
-from danube_raft.wire.limits import MAX_TXN_STEPS
 
 from ..output import format_key
 from .dump_format import rejection_reason
 from .import_record import RECORD_PREFIX, ImportRecord
-from .revision_order import KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
+from .revision_order import MAX_BATCH_STEPS, KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
 
+_MAX_CHANGES_PER_COMMIT = MAX_BATCH_STEPS - 1
+"""The remaining step updates the import record."""
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -127,13 +128,15 @@ class KeyCopy:
                 stale_keys.append(record.key)
             else:
                 self._preexisting_keys.add(key)
-        for offset in range(0, len(stale_keys), MAX_TXN_STEPS - 1):
-            self._import_record.commit([Key(key).delete() for key in stale_keys[offset : offset + MAX_TXN_STEPS - 1]])
+        for offset in range(0, len(stale_keys), _MAX_CHANGES_PER_COMMIT):
+            self._import_record.commit(
+                [Key(key).delete() for key in stale_keys[offset : offset + _MAX_CHANGES_PER_COMMIT]]
+            )
 
     def _write_changes(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
         # The import record takes one step of each transaction.
-        for batch in split_into_batches(changes, MAX_TXN_STEPS - 1):
+        for batch in split_into_batches(changes, _MAX_CHANGES_PER_COMMIT):
             self._write_batch(batch)
             self._progress.done = len(self.keys)
 

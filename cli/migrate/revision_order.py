@@ -16,8 +16,8 @@ from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
-from danube_raft.wire.limits import MAX_TXN_STEPS
-
+MAX_BATCH_STEPS = 128
+"""Changes in one transaction. Every release accepts this many."""
 MAX_BATCH_BYTES = 1 << 19
 """Keys and values in one transaction; a single larger value gets its own."""
 
@@ -66,7 +66,7 @@ def plan_order_preserving_writes(ordered_keys: Iterable[KeyChange]) -> list[KeyC
     ]
 
 
-def split_into_batches(changes: Iterable[KeyChange], max_steps: int = MAX_TXN_STEPS) -> Iterator[list[KeyChange]]:
+def split_into_batches(changes: Iterable[KeyChange], max_steps: int = MAX_BATCH_STEPS) -> Iterator[list[KeyChange]]:
     """Split changes into transactions, in order.
 
     Of consecutive puts of a key in one transaction, only the last is kept.

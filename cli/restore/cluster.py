@@ -26,6 +26,7 @@ from danube_raft.errors import (
     PermissionDenied,
     RequestTooLarge,
 )
+from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
 
@@ -189,7 +190,7 @@ def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:
         return when(guard).then(key.delete())
-    if change.keeps_lease and scope.status.get("feature_level", 1) >= 2:
+    if change.keeps_lease and scope.status.get("feature_level", 1) >= features.ETCD_TRANSACTIONS:
         # The lease of a TTL cannot be named in a put. Feature level 1 lacks `keep_lease`.
         return when(guard).then(key.put(target.value, keep_lease=True))
     return when(guard).then(key.put(target.value, lease=target.lease))

@@ -14,7 +14,6 @@ from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
 from danube_raft.wire.declarations import WireStep
 from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
-from danube_raft.wire.limits import MAX_TXN_STEPS
 from danube_raft.wire.records import CREATE_REVISION
 from danube_raft.wire.transactions import (
     SINGLE_KEY_STEPS,
@@ -26,6 +25,9 @@ from danube_raft.wire.transactions import (
     parse_step,
     short_condition,
 )
+
+MAX_CHUNK_STEPS = 128
+"""Steps in the transaction that deletes one chunk. Every release accepts this many."""
 
 
 def max_deleted_keys(history: History, reserved_keys: ReservedKeys, steps: Branch) -> int:
@@ -64,7 +66,7 @@ def next_delete_chunk(
     key = last_key = first_key_from(prefix)
     steps: list[WireStep] = []
     remaining_key_budget = max_keys
-    while key is not None and remaining_key_budget > 0 and len(steps) < MAX_TXN_STEPS:
+    while key is not None and remaining_key_budget > 0 and len(steps) < MAX_CHUNK_STEPS:
         subprefix = _shortest_prefix_within_limit(history, reserved, key, len(prefix) + 1, remaining_key_budget)
         if subprefix is None:
             steps.append(DeleteOp(key).to_step(0))

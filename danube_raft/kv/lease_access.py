@@ -21,13 +21,11 @@ from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.results import LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED
 from danube_raft.kv.users import UserCredential, Users
+from danube_raft.wire import features
 from danube_raft.wire.commands import SESSION_PUBLIC_KEY, SessionId
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp, LeaseRevokeOp, LeaseTimeToLiveOp
 from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
-
-LEASE_KEY_PERMISSION_LEVEL = 4
-"""The feature level from which the keys of every lease are checked."""
 
 
 class LeaseAccess:
@@ -38,7 +36,7 @@ class LeaseAccess:
     def __init__(
         self, leases: Leases, users: Users, session: SessionId, feature_level: int, report_progress: Callable[[], None]
     ) -> None:
-        self._should_check_keys_of_own_leases = feature_level >= LEASE_KEY_PERMISSION_LEVEL
+        self._should_check_keys_of_own_leases = feature_level >= features.LEASE_KEY_PERMISSIONS
         self._report_progress = report_progress
         self._leases = leases
         credential = users.by_key[session[SESSION_PUBLIC_KEY]] if isinstance(session, tuple) else None

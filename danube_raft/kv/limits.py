@@ -17,11 +17,8 @@ from danube_raft.errors import NewerFormat
 FEATURE_LEVEL = 5
 """The highest feature level that this release can apply.
 
-The cluster's current level is `Machine.feature_level`. Apply must depend only on the cluster's level, because nodes of
-two releases apply the same entries during a rolling upgrade. Releases 0.1.0 to 0.4.0 have the levels 1 to 4.
-`wire/feature_levels.py` rejects an operation below the level that it declares, and `wire/level_1.py` and
-`wire/level_2.py` reject the other writes that these two levels lack. A released level never changes: every new command,
-argument, limit or rule of apply belongs to the next level."""
+The cluster's current level is `Machine.feature_level`, and apply must depend only on that. `wire/features.py` lists
+what each level adds."""
 
 DEFAULT_QUOTA_BYTES = 2 << 30
 """The quota of a cluster that has stored none, which includes every cluster below feature level 4.

@@ -26,8 +26,6 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
 MAX_LOCK_LIST_WORK_UNITS = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
 
-KEY_COLLISION_FEATURE_LEVEL = 5
-"""From this level on, a lock request cannot take over the waiter key of another lease."""
 
 waiter_sort_key = itemgetter(CREATE_REVISION, KEY)
 """Sort key of a lock's queue entries."""

@@ -39,7 +39,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.digests import Report
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import LeaseState
-from danube_raft.kv.locks import KEY_COLLISION_FEATURE_LEVEL, check_queue_capacity, waiter_key
+from danube_raft.kv.locks import check_queue_capacity, waiter_key
 from danube_raft.kv.quota import find_lease_renewed_by_put, txn_steps_consume_quota
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import (
@@ -56,7 +56,7 @@ from danube_raft.kv.state import ReplicatedState
 from danube_raft.kv.transaction import TxnDraft, allocate_id_block, read_limits
 from danube_raft.kv.user_copies import create_user_record_copies, find_user_record_copies, user_record_keys_to_write
 from danube_raft.kv.users import User
-from danube_raft.wire import arguments
+from danube_raft.wire import arguments, features
 from danube_raft.wire import cluster_operations as cluster_ops
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire import lease_operations as lease_ops
@@ -296,7 +296,7 @@ class Machine(ReplicatedState):
         self._check_not_reserved(key)
         old_record = self.history.records.get(key)
         attached_lease = 0 if old_record is None else old_record[LEASE]
-        if self.feature_level >= KEY_COLLISION_FEATURE_LEVEL and is_key_collision(key, attached_lease, lease):
+        if self.feature_level >= features.LOCK_KEY_COLLISIONS and is_key_collision(key, attached_lease, lease):
             # After this error, the clients of every release queue again with a new lease.
             raise LeaseNotFound(details=LOCK_KEY_COLLISION)
         if old_record is None or attached_lease != lease or old_record[VALUE] != value:
@@ -513,7 +513,7 @@ class Machine(ReplicatedState):
         return record[MOD_REVISION], record[VERSION]
 
     def _user_record_keys(self, name: str) -> list[AnyKey]:
-        if self.feature_level < 4:
+        if self.feature_level < features.OPTIONAL_USER_COPIES:
             return self.reserved.user_record_keys(self.history, name)
         return (
             user_record_keys_to_write(self.history, name) if self.has_user_copies else [arguments.USERS_PREFIX + name]

@@ -23,6 +23,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import RESERVED_KEY
+from danube_raft.wire import features
 from danube_raft.wire.arguments import (
     COUNTER_MARKER_KEYS_PREFIX,
     COUNTERS_PREFIX,
@@ -154,7 +155,8 @@ def count_reserved_prefix_keys(history: History) -> int:
 
 def is_feature_level_pinned(history: History, level: int) -> bool:
     """Whether keys keep the cluster at its feature level `level`."""
-    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and count_reserved_prefix_keys(history) > 0)
+    has_blocking_keys = level < features.RESERVED_KEYS and count_reserved_prefix_keys(history) > 0
+    return has_blocking_keys or HOLD_FEATURE_LEVEL_KEY in history.records
 
 
 def _clip_range_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
@@ -170,4 +172,4 @@ _LEVEL_2_RESERVED_KEYS = ReservedKeys(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_M
 
 def reserved_keys_for_level(level: int) -> ReservedKeys:
     """Return the reserved keys of a feature level."""
-    return _LEVEL_1_RESERVED_KEYS if level < 2 else _LEVEL_2_RESERVED_KEYS
+    return _LEVEL_1_RESERVED_KEYS if level < features.RESERVED_KEYS else _LEVEL_2_RESERVED_KEYS

@@ -38,7 +38,7 @@ from danube_raft.kv.snapshot import (
     section_count,
 )
 from danube_raft.kv.users import Users
-from danube_raft.wire import codec
+from danube_raft.wire import codec, features
 from danube_raft.wire.byte_key import AnyKey, key_from_msgpack_value
 from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.records import KEY, VALUE
@@ -120,7 +120,9 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
     cluster_section = (
-        _parse_cluster_section(list(cluster_section_items), header.feature_level) if header.feature_level >= 3 else None
+        _parse_cluster_section(list(cluster_section_items), header.feature_level)
+        if header.feature_level >= features.CLUSTER_SECTION
+        else None
     )
     gap_revision = 0 if cluster_section is None else cluster_section.oldest_revision
     machine.history = _restore_history(header, records, past_versions, events, gap_revision)

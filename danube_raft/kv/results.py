@@ -16,10 +16,9 @@ from typing import Any, Final, TypeAlias
 from danube_raft import errors
 from danube_raft.kv import accounts, limits, users
 from danube_raft.kv.record import Record
-from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import ByteKey
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.limits import MAX_READ_BYTES, MAX_READ_RECORDS
+from danube_raft.wire.limits import LEVEL_2_MAX_READ_BYTES, LEVEL_2_MAX_READ_RECORDS, MAX_READ_BYTES, MAX_READ_RECORDS
 from danube_raft.wire.records import KEY
 
 Result: TypeAlias = tuple[int, int, WireArray]
@@ -45,7 +44,7 @@ LEASE_KEYS_DENIED = "lease keys"
 
 READ_LIMIT_MESSAGE = (
     f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes "
-    f"({level_2.MAX_READ_RECORDS} and {level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside the "
+    f"({LEVEL_2_MAX_READ_RECORDS} and {LEVEL_2_MAX_READ_BYTES} below feature level 3): read less, or read outside the "
     "transaction"
 )
 LEASE_DENIED_MESSAGE = (

@@ -43,7 +43,7 @@ from typing import Any, Final, NamedTuple
 
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
-from danube_raft.wire import codec
+from danube_raft.wire import codec, features
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE
 
@@ -128,7 +128,8 @@ class ClusterSection(NamedTuple):
 
 def cluster_section_field_count(feature_level: int) -> int:
     """The number of fields of `ClusterSection` that a snapshot of feature level 3 or higher contains."""
-    return len(ClusterSection._fields) - (len(ClusterSection._field_defaults) if feature_level < 4 else 0)
+    absent_count = len(ClusterSection._field_defaults) if feature_level < features.FULL_CLUSTER_SECTION else 0
+    return len(ClusterSection._fields) - absent_count
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
@@ -154,7 +155,8 @@ def encode(machine: Machine) -> Iterator[bytes]:
         tuple(map(len, sections)),
         tuple(sorted(machine.etcd_urls.items())),
     )
-    packed_header = codec.pack(header if machine.etcd_urls and machine.feature_level < 3 else header[:-1])
+    has_urls_in_header = machine.etcd_urls and machine.feature_level < features.CLUSTER_SECTION
+    packed_header = codec.pack(header if has_urls_in_header else header[:-1])
     return _encode_chunks(bytes((FORMAT,)) + packed_header, sections)
 
 
@@ -203,7 +205,7 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
 
 def section_count(feature_level: int) -> int:
     """The number of sections in a snapshot of this feature level."""
-    return ALARMS_SECTION if feature_level < 3 else len(SECTION_NAMES)
+    return ALARMS_SECTION if feature_level < features.CLUSTER_SECTION else len(SECTION_NAMES)
 
 
 def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[AnyKey, int] | Record:

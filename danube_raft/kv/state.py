@@ -19,6 +19,7 @@ from danube_raft.kv.leases import Leases
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.users import Users
+from danube_raft.wire import features
 from danube_raft.wire.entry import unpack_configuration
 
 
@@ -51,7 +52,7 @@ class ReplicatedState:
         self.cluster_ms = 0
         self.configuration = b""
         """Payload of the last configuration entry."""
-        self.feature_level = 1
+        self.feature_level: int = features.BASE
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
         self.unconfirmed_members: set[int] = set()
         """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
@@ -97,12 +98,12 @@ class ReplicatedState:
             reserved_keys_for_level(level).migrate_users_and_counters(
                 self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
             )
-            if self.feature_level < 4 <= level:
+            if self.feature_level < features.LEVEL_CONFIRMATION <= level:
                 self.unconfirmed_members = set(self.member_ids)
             self.set_feature_level(level)
 
     def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
         self.reserved, self.feature_level = reserved_keys_for_level(level), level
-        if level >= 3:
+        if level >= features.ACCOUNTS:
             self.users.attach_accounts(self.users.accounts)

@@ -21,7 +21,7 @@ from danube_raft.kv.record import Record, next_version, wire_bytes, without_valu
 from danube_raft.kv.reserved import client_view, reserved_keys_for_level
 from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
-from danube_raft.wire import level_2
+from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
 from danube_raft.wire.codec import WireArray
@@ -37,10 +37,11 @@ from danube_raft.wire.key_operations import (
 )
 from danube_raft.wire.limits import (
     FIRST_NEGATIVE_LEASE_ID,
+    LEVEL_2_MAX_READ_BYTES,
+    LEVEL_2_MAX_READ_RECORDS,
     MAX_INTEGER,
     MAX_READ_BYTES,
     MAX_READ_RECORDS,
-    MAX_TXN_STEPS,
 )
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, RECORD_FIELDS, VALUE, VERSION
 from danube_raft.wire.transactions import (
@@ -66,6 +67,8 @@ from danube_raft.wire.transactions import (
     walk_steps,
 )
 
+_MAX_CHEAP_TXN_STEPS = 128
+"""Up to this many steps, the cost that grows with the square of their number is not worth estimating."""
 _CHANGES_PER_READ_COST_UNIT = 16
 """A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
 _READ_COST_PER_DELETED_SPAN = 4
@@ -74,8 +77,8 @@ _READ_COST_PER_DELETED_SPAN = 4
 
 def read_limits(feature_level: int) -> tuple[int, int]:
     """Return the maximum number of records that one command may visit, and of bytes that it may return."""
-    if feature_level < 3:
-        return level_2.MAX_READ_RECORDS, level_2.MAX_READ_BYTES
+    if feature_level < features.LARGE_TRANSACTIONS:
+        return LEVEL_2_MAX_READ_RECORDS, LEVEL_2_MAX_READ_BYTES
     return MAX_READ_RECORDS, MAX_READ_BYTES
 
 
@@ -104,7 +107,7 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
             condition = parse_condition(wire_condition)
             if condition.end is not None:
                 record_estimates.append(history.count(condition.key, condition.end or None))
-    if step_count > MAX_TXN_STEPS:
+    if step_count > _MAX_CHEAP_TXN_STEPS:
         record_estimates.append(step_count**2 // _CHANGES_PER_READ_COST_UNIT)
     return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
 
@@ -272,7 +275,7 @@ class TxnDraft:
         if not self.changes:
             return 0
         deleted_subspans = intersect(self._deleted_spans, span)
-        if self._feature_level >= 3:
+        if self._feature_level >= features.LARGE_TRANSACTIONS:
             self._consume_read_budget(
                 0,
                 _READ_COST_PER_DELETED_SPAN * len(deleted_subspans)
@@ -325,7 +328,7 @@ class TxnDraft:
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
         revision, limit, keys_only = step.revision, step.limit, step.keys_only
-        if revision is not None and self._feature_level >= 4:
+        if revision is not None and self._feature_level >= features.HISTORY_GAPS:
             self._history.check_revision(revision, step.watchable)
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
@@ -407,16 +410,19 @@ class TxnDraft:
 
     def _to_client_visible_record(self, record: Record) -> Record:
         """Apply `client_view` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
-        if record[VALUE] or self._feature_level < 3:
+        if record[VALUE] or self._feature_level < features.CLIENT_VIEW_IN_RESULTS:
             return record
-        return client_view(self._history, record, self.changes if self._feature_level >= 4 else ())
+        changes = self.changes if self._feature_level >= features.CLIENT_VIEW_IN_CONDITIONS else ()
+        return client_view(self._history, record, changes)
 
     def _to_comparable_record(self, record: Record) -> Record:
         """The record as conditions and sorting see it: as in a read from feature level 4 on, and as stored before."""
-        return record if record[VALUE] or self._feature_level < 4 else self._to_client_visible_record(record)
+        if record[VALUE] or self._feature_level < features.CLIENT_VIEW_IN_CONDITIONS:
+            return record
+        return self._to_client_visible_record(record)
 
     def _add_read_cost_of_prior_writes(self) -> None:
-        if self._feature_level >= 3:
+        if self._feature_level >= features.LARGE_TRANSACTIONS:
             self._consume_read_budget(0, len(self.changes) // _CHANGES_PER_READ_COST_UNIT)
 
     def _consume_read_budget(self, size: int, records: int = 1) -> None:

@@ -33,8 +33,6 @@ PROCESSES = (LOG, CONSENSUS, KV)
 """The three core processes, in start order."""
 ETCD = "etcd"
 """The optional process that serves etcd clients. The other processes do not depend on it."""
-ETCD_MIN_FEATURE_LEVEL = 2
-"""The minimum feature level at which the etcd port listens."""
 PEER_SENT_BYTES = "peer_sent_bytes"
 PEER_RECEIVED_BYTES = "peer_received_bytes"
 """The two traffic counters of consensus. All its other counters count rejections and drops."""

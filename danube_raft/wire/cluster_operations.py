@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
-from danube_raft.wire import arguments, permissions
+from danube_raft.wire import arguments, features, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     ADMIN,
@@ -109,7 +109,7 @@ class AlarmResult(NamedTuple):
     changed: bool
 
 
-class AlarmOp(AdminWrite[AlarmResult], name="alarm", feature_level=3, needs_space=False):
+class AlarmOp(AdminWrite[AlarmResult], name="alarm", feature_level=features.ALARMS, needs_space=False):
     """Activate or disarm an alarm.
 
     Result: whether the alarm has changed. `nospace` blocks writes that need space, and `corrupt` blocks all writes of
@@ -144,13 +144,13 @@ class QuotaSetResult(NamedTuple):
     state_bytes: int
 
 
-class QuotaSetOp(AdminWrite[QuotaSetResult], name="quota_set", feature_level=4, needs_space=False):
+class QuotaSetOp(AdminWrite[QuotaSetResult], name="quota_set", feature_level=features.STORED_QUOTA, needs_space=False):
     """Change the store's quota. Result: previous quota and size of the store, in bytes."""
 
     quota_bytes: QuotaArg
 
 
-class QuotaInitOp(InternalWrite[EmptyResult], name="quota_init", feature_level=4):
+class QuotaInitOp(InternalWrite[EmptyResult], name="quota_init", feature_level=features.STORED_QUOTA):
     """Store the sending node's setting `quota_bytes`, unless the cluster has stored a quota. Result: nothing."""
 
     quota_bytes: QuotaArg

@@ -76,7 +76,7 @@ class DeclarationOptions(TypedDict, total=False):
     requires: RequiredPermissions
     """The required permissions, if they do not depend on the arguments. Otherwise override `required_permissions`."""
     feature_level: int
-    """The feature level that a client write needs, if it was added at level 3 or later."""
+    """The feature of `features.py` that a client write needs, if it was added at level 3 or later."""
     added_arguments: int
     """The number of trailing arguments that release 0.1.0 lacks. They are omitted if they have their defaults."""
     is_repeatable: bool

@@ -93,8 +93,6 @@ Change = MemberChangeRecord
 
 MAX_MEMBER_HISTORY = 32
 
-ETCD_MEMBERS_FEATURE_LEVEL = 4
-"""The first feature level whose nodes preserve `Configuration.etcd_members` and `etcd_cluster_id`."""
 MAX_ETCD_MEMBER_BYTES = 4_096
 """The limit of `EtcdMember.size_bytes`."""
 

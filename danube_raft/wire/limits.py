@@ -40,6 +40,11 @@ MAX_READ_BYTES = 32 << 20
 
 Every replica does this work while other writes wait.
 """
+LEVEL_2_MAX_NESTED_TXN_STEPS = 128
+LEVEL_2_MAX_TXN_DEPTH = 10
+LEVEL_2_MAX_READ_RECORDS = 1_000
+LEVEL_2_MAX_READ_BYTES = 1 << 20
+"""The limits of the same names below `features.LARGE_TRANSACTIONS`."""
 
 # A node's settings may exceed the next four limits, but must not be lower.
 

@@ -8,7 +8,7 @@ During a rolling upgrade, nodes of two versions exchange these messages, so the 
 - A new field comes last in its message and has a default.
 - A receiver ignores unknown fields, and uses the default for any field that an older sender omitted.
 - Entries cannot gain fields in this way, because the hash chain covers every field. The content of the log changes only
-  with a new feature level (`kv/limits.py`).
+  with a new feature level (`features.py`).
 
 Raft messages are one-way, from the sender's DEALER to the receiver's ROUTER. Only GetNodeInfo, PrepareInit and Invite
 get their reply through the ROUTER. Their cluster ID and receiver may be 0 if they are unknown to the sender.

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
-from danube_raft.wire import arguments, permissions
+from danube_raft.wire import arguments, features, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import ADMIN, READ, AdminWrite, BoolArg, EmptyResult, Operation, RemovedResult
 from danube_raft.wire.permissions import RequiredPermissions
@@ -65,7 +65,7 @@ class UserCopiesResult(NamedTuple):
     changed_count: int
 
 
-class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_level=4):
+class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_level=features.OPTIONAL_USER_COPIES):
     """Turn the copies of user records on or off.
 
     Result: number of copies of user records that were created or deleted under `/users/`.
@@ -77,7 +77,7 @@ class UserCopiesOp(AdminWrite[UserCopiesResult], name="user_copies", feature_lev
 # ---------------------------------------------------------------- accounts and roles
 
 
-class AccountOp(AdminWrite[EmptyResult], feature_level=3, needs_space=False):
+class AccountOp(AdminWrite[EmptyResult], feature_level=features.ACCOUNTS, needs_space=False):
     """A write that changes only the accounts and roles (`kv/accounts.py`)."""
 
 

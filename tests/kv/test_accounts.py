@@ -12,7 +12,7 @@ from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_user, password_credential_id
-from danube_raft.wire import level_2
+from danube_raft.wire import feature_gate
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.permissions import READ, for_range
@@ -246,7 +246,7 @@ def test_user_with_write_paths_can_use_own_leases_at_feature_level_3():
 @pytest.mark.parametrize("command", [("user_create", "a", None, SECRET), ("auth_disable",), ("user_remove", "a b")])
 def test_accounts_need_feature_level_3(command):
     with pytest.raises(errors.ProtocolVersion):
-        level_2.check(request(*command))
+        feature_gate.check_write(request(*command), 2)
 
 
 @pytest.mark.parametrize("copy", ["snapshot", "reallocation"])

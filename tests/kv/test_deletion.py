@@ -5,9 +5,8 @@ import random
 import pytest
 from kv_driver import Driver
 
-from danube_raft.kv.deletion import next_delete_chunk
+from danube_raft.kv.deletion import MAX_CHUNK_STEPS, next_delete_chunk
 from danube_raft.wire.byte_key import prefix_range
-from danube_raft.wire.limits import MAX_TXN_STEPS
 
 ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 
@@ -62,11 +61,11 @@ def test_chunked_delete_picks_shortest_prefix_within_key_count_limit():
 
 def test_chunked_prefix_delete_stays_within_txn_step_limit():
     store = Driver()
-    for number in range(2 * MAX_TXN_STEPS):
+    for number in range(2 * MAX_CHUNK_STEPS):
         store.execute("put", "/p" + chr(0x4E00 + number), b"")
         store.execute("put", "/p" + chr(0x4E00 + number) + "x", b"")
-    _, steps = next_chunk(store, "/p", 3 * MAX_TXN_STEPS)
-    assert len(steps) == MAX_TXN_STEPS
+    _, steps = next_chunk(store, "/p", 3 * MAX_CHUNK_STEPS)
+    assert len(steps) == MAX_CHUNK_STEPS
 
 
 def test_chunked_prefix_delete_skips_reserved_keys():

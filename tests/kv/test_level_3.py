@@ -10,7 +10,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
-from danube_raft.wire import codec, level_2
+from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.transactions import TxnOp
 
@@ -48,7 +48,7 @@ def nested_txn(depth):
 )
 def test_level_3_commands_are_rejected_at_level_2(command):
     with pytest.raises(errors.ProtocolVersion, match="needs feature level 3"):
-        level_2.check(request(*command))
+        feature_gate.check_write(request(*command), 2)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_level_3_commands_are_rejected_at_level_2(command):
     ids=lambda command: command[0],
 )
 def test_level_2_commands_are_accepted_at_feature_level_2(command):
-    assert level_2.check(request(*command)) is None
+    assert feature_gate.check_write(request(*command), 2) is None
 
 
 @pytest.mark.parametrize(

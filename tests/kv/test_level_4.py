@@ -7,7 +7,7 @@ import sys
 
 import pytest
 import seeded_log
-from kv_driver import Driver, dump
+from kv_driver import Driver, dump, request
 from kv_snapshots import encode_snapshot
 from payloads import payload
 from release import ReleaseUnavailableError, extract_release
@@ -18,10 +18,9 @@ from danube_raft.kv import limits
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
-from danube_raft.wire import feature_levels
+from danube_raft.wire import feature_gate
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.records import LEASE, VALUE
-from danube_raft.wire.user_operations import UserCopiesOp
 
 ACCESS_KEY = "k" * 40
 CERTIFICATE = key_of_user("app")
@@ -160,7 +159,7 @@ def test_recovery_raises_feature_level_to_latest_unless_pinned(level, is_held):
 
 def test_toggling_user_record_copies_needs_feature_level_4():
     with pytest.raises(errors.ProtocolVersion, match="needs feature level 4"):
-        feature_levels.check_operation(UserCopiesOp.declaration, 3)
+        feature_gate.check_write(request("user_copies", False), 3)
 
 
 class CopiesModel:

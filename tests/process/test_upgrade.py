@@ -36,7 +36,7 @@ from danube_raft.errors import (
     RequestTooLarge,
     Uncertain,
 )
-from danube_raft.wire import level_2
+from danube_raft.wire import limits
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.bench.upgrade import (
@@ -446,7 +446,7 @@ def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(load_re
     first.release = old_release.variables
     with cluster, cluster.store(1, consistency="linearizable") as store:
         reach_level(cluster, 2)
-        for start in range(0, level_2.MAX_READ_RECORDS + 1, 100):
+        for start in range(0, limits.LEVEL_2_MAX_READ_RECORDS + 1, 100):
             store.txn(when().then(*(Key(f"/many/{number}").put(0) for number in range(start, start + 100))))
         for leader in (first, second):
             store.transfer_leadership(leader.raft_endpoint)

@@ -29,7 +29,7 @@ from danube_raft.client.record import (
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
-from danube_raft.wire import arguments
+from danube_raft.wire import arguments, features
 from danube_raft.wire.byte_key import prefix_end, to_key
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
@@ -304,7 +304,8 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
 
 def user_records_prefix(status: NodeStatus) -> str:
     """Return the key prefix of the user records, which depends on the feature level in the node's status."""
-    return arguments.USERS_PREFIX if status.get("feature_level", 1) > 1 else arguments.LEGACY_USERS_PREFIX
+    has_reserved_keys = status.get("feature_level", 1) >= features.RESERVED_KEYS
+    return arguments.USERS_PREFIX if has_reserved_keys else arguments.LEGACY_USERS_PREFIX
 
 
 def empty_read() -> Request[None]:
@@ -448,7 +449,7 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool =
 
 def supports_roles(status: NodeStatus) -> bool:
     """Whether the feature level in the node's status supports roles and passwords."""
-    return status.get("feature_level", 1) >= 3
+    return status.get("feature_level", 1) >= features.ACCOUNTS
 
 
 def password_request(

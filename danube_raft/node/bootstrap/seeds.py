@@ -17,7 +17,8 @@ from collections.abc import Iterable
 from danube_raft.config import WILDCARD_HOSTS, are_member_addresses
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
-from danube_raft.wire.entry import ETCD_MEMBERS_FEATURE_LEVEL, VOTER, EtcdMember, Member
+from danube_raft.wire import features
+from danube_raft.wire.entry import VOTER, EtcdMember, Member
 from danube_raft.wire.peer import NodeInfo
 
 PROBE_INTERVAL_MS = 100
@@ -128,7 +129,7 @@ class Seeds:
     def etcd_members(self, own_etcd_member: EtcdMember) -> tuple[EtcdMember, ...]:
         """The rows of `members` that have a name or a URL; none if a seed's version would drop them as leader."""
         replies = self.last_replies()
-        if any(info.feature_level < ETCD_MEMBERS_FEATURE_LEVEL for info in replies):
+        if any(info.feature_level < features.ETCD_MEMBERS for info in replies):
             return ()
         rows = [EtcdMember(info.node_id, info.node_id, info.name, info.peer_urls, info.client_urls) for info in replies]
         return tuple(sorted(row for row in (own_etcd_member, *rows) if row.has_attributes))

@@ -62,7 +62,7 @@ from danube_raft.raft.core import Core
 from danube_raft.raft.dispatch import RAFT_MESSAGES
 from danube_raft.raft.output import PeerMessage, RandomSource
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.wire import local, peer
+from danube_raft.wire import features, local, peer
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import ORIGIN_NODE_ID, VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
@@ -71,7 +71,6 @@ MAX_APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
-COMMIT_OFFERS_FEATURE_LEVEL = 4
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
 _MESSAGE_TYPES_FOR_DIAGNOSTICS = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
@@ -237,7 +236,7 @@ class Consensus(Handler):
         message after a heartbeat interval has passed.
         """
         assert not core.has_unissued_write, "a commit index, purge or installation must not overtake a write"
-        if self._member_changes.feature_level >= COMMIT_OFFERS_FEATURE_LEVEL:
+        if self._member_changes.feature_level >= features.COMMIT_OFFERS:
             core.enable_commit_offers()
         self._snapshot_coordinator.tick(core, self._is_kv_state_loaded, self._history_check.leader_term_starts, now)
         self._leaderless_logger.tick(core, now)

@@ -29,9 +29,8 @@ from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
-from danube_raft.wire import peer
+from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
-    ETCD_MEMBERS_FEATURE_LEVEL,
     LEARNER,
     MAX_MEMBER_HISTORY,
     VOTER,
@@ -183,7 +182,7 @@ class MemberChanges:
         if now < self._catch_up_check_at:
             return
         self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
-        required_level = max(self.feature_level, ETCD_MEMBERS_FEATURE_LEVEL if core.configuration.etcd_members else 1)
+        required_level = max(self.feature_level, features.ETCD_MEMBERS if core.configuration.etcd_members else 1)
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)

@@ -1,6 +1,6 @@
 """The Cluster service. `node/consensus/etcd_members.py` describes the members that it lists and changes.
 
-Below `ETCD_MEMBERS_FEATURE_LEVEL`, a member's ID is its node ID, and only a node that is already running can be added.
+Below `features.ETCD_MEMBERS`, a member's ID is its node ID, and only a node that is already running can be added.
 
 A membership change takes several requests to the leader, and continues without this call once it has started. From then
 on, every error says that the outcome is unknown. Any other error means that the call has changed nothing.
@@ -28,6 +28,7 @@ from danube_raft.node.etcd.service import (
     parse_status,
     serve_unary,
 )
+from danube_raft.wire import features
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import (
     INVALID_MEMBER_URLS,
@@ -39,8 +40,8 @@ from danube_raft.wire.cluster_operations import (
     LeadershipPollOp,
     StatusOp,
 )
-from danube_raft.wire.entry import ETCD_MEMBERS_FEATURE_LEVEL, EtcdMember
-from danube_raft.wire.feature_levels import feature_level_error
+from danube_raft.wire.entry import EtcdMember
+from danube_raft.wire.feature_gate import feature_level_error
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
@@ -121,7 +122,7 @@ class _MemberChange:
             else MEMBER_CHANGE_TIMEOUT_S
         )
         self._native_change: ChangeMembersOp | None = None
-        """The request to send instead of `_change`, below `ETCD_MEMBERS_FEATURE_LEVEL`."""
+        """The request to send instead of `_change`, below `features.ETCD_MEMBERS`."""
         self._first_reply_at: float | None = None
         """`MEMBER_CHANGE_START_TIMEOUT_S` starts at the leader's first reply, because an election may precede it."""
         self._may_have_started = False
@@ -130,7 +131,7 @@ class _MemberChange:
     def run(self, response: Any = None) -> Procedure:
         """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
         change = self._change
-        if parse_status((yield NodeRequest(StatusOp())))["feature_level"] < ETCD_MEMBERS_FEATURE_LEVEL:
+        if parse_status((yield NodeRequest(StatusOp())))["feature_level"] < features.ETCD_MEMBERS:
             self._native_change = _to_native_change(change)
         try:
             reply = yield from self._poll_until_done()
@@ -221,7 +222,7 @@ class _MemberChange:
         if self._native_change is not None and self._change.action == "add" and not progress["node_id"]:
             rejection_reason = (
                 f"cannot add {self._native_change.node}: no node responds at this address; below feature level "
-                f"{ETCD_MEMBERS_FEATURE_LEVEL}, start the node first, with members of this cluster as its seed_nodes, "
+                f"{features.ETCD_MEMBERS}, start the node first, with members of this cluster as its seed_nodes, "
                 "then add it"
             )
         elif self._change.action == "promote" and progress["entries"]:
@@ -241,10 +242,10 @@ def serve_member_change(service: Callable[[int, Any], Procedure], call: Rpc, cli
 
 
 def _to_native_change(change: ChangeEtcdMembersOp) -> ChangeMembersOp:
-    """The request that a cluster below `ETCD_MEMBERS_FEATURE_LEVEL` supports. Raises EtcdError if there is none."""
+    """The request that a cluster below `features.ETCD_MEMBERS` supports. Raises EtcdError if there is none."""
     if change.action == "update" or len(change.peer_urls) > 1:
         feature = "MemberUpdate" if change.action == "update" else "a member with several peer URLs"
-        raise server_error(Status.FAILED_PRECONDITION, feature_level_error(feature, ETCD_MEMBERS_FEATURE_LEVEL).message)
+        raise server_error(Status.FAILED_PRECONDITION, feature_level_error(feature, features.ETCD_MEMBERS).message)
     node = change.peer_urls[0].partition("://")[2] if change.action == "add" else str(change.member_id)
     return ChangeMembersOp(action=change.action, node=node, learner=change.learner)
 

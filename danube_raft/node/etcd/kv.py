@@ -27,6 +27,7 @@ from danube_raft.node.etcd.service import (
     parse_status,
     require_admin,
 )
+from danube_raft.wire import features
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
@@ -272,5 +273,6 @@ def compact(request: Any) -> Procedure:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.
-        reply = yield NodeRequest(CompactOp(revision=request.revision - 1, strict=status["feature_level"] >= 3))
+        is_strict = status["feature_level"] >= features.ETCD_COMPACTION
+        reply = yield NodeRequest(CompactOp(revision=request.revision - 1, strict=is_strict))
     return with_header(messages.CompactionResponse(), reply)

@@ -24,7 +24,7 @@ from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
 from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates, certificate_user
-from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL, SUPERVISOR
+from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
@@ -34,6 +34,7 @@ from danube_raft.node.transport.local_edge import (
     open_context,
 )
 from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
@@ -173,7 +174,7 @@ class _EtcdProcess:
         while not self._stop_event.is_set():
             status = await self._query_node_status()
             is_about_to_be_listed = status.get("leader_id") and status.get("etcd_member_pending")
-            if status.get("feature_level", 1) >= ETCD_MIN_FEATURE_LEVEL and not is_about_to_be_listed:
+            if status.get("feature_level", 1) >= features.ETCD_PORT and not is_about_to_be_listed:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)

@@ -30,6 +30,7 @@ from danube_raft.node.etcd.records import (
     with_header,
 )
 from danube_raft.node.etcd.service import NodeRequest, Procedure, parse_status
+from danube_raft.wire import features
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
@@ -69,8 +70,10 @@ def txn(request: Any) -> Procedure:
         reply = yield NodeRequest(read_txn, STALE if is_serializable else LINEARIZABLE)
     else:
         reads_past_revision = any(step.revision for step in range_steps)
-        if reads_past_revision and parse_status((yield NodeRequest(StatusOp())))["feature_level"] >= 3:
-            transaction = _mark_watchable(transaction)
+        if reads_past_revision:
+            status = parse_status((yield NodeRequest(StatusOp())))
+            if status["feature_level"] >= features.ETCD_COMPACTION:
+                transaction = _mark_watchable(transaction)
         reply = yield NodeRequest(transaction)
     txn_response = messages.TxnResponse()
     _ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, TxnOp.read_result(reply[REPLY_RESULT:]))

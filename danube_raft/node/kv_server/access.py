@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
-from danube_raft.kv.lease_access import LEASE_KEY_PERMISSION_LEVEL, LeaseAccess
+from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.users import (
     INVALID_TOKEN,
@@ -41,7 +41,7 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, LogRateLimiter
-from danube_raft.wire import permissions
+from danube_raft.wire import features, permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
 from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command
 from danube_raft.wire.credentials import NodeKeys
@@ -212,7 +212,7 @@ class Access(Service):
         op, op_name = parse_operation(fields), fields[OP]
         missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
-            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < LEASE_KEY_PERMISSION_LEVEL:
+            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < features.LEASE_KEY_PERMISSIONS:
                 self._check_lease_keys(op, request, key_owner)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
@@ -231,12 +231,16 @@ class Access(Service):
         )
 
     def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
-        """Check a lease's keys on arrival, because replicas check them only from `LEASE_KEY_PERMISSION_LEVEL` on."""
+        """Check a lease's keys on arrival, because replicas lack `features.LEASE_KEY_PERMISSIONS`."""
         if key_owner.permissions.admin:
             return
         machine = self._replica.machine
         lease_access_checker = LeaseAccess(
-            machine.leases, machine.users, (request.key, 0), LEASE_KEY_PERMISSION_LEVEL, machine.history.report_progress
+            machine.leases,
+            machine.users,
+            (request.key, 0),
+            features.LEASE_KEY_PERMISSIONS,
+            machine.history.report_progress,
         )
         try:
             lease_access_checker.check_request(op)
@@ -248,8 +252,8 @@ class Access(Service):
 
         It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
         """
-        is_anonymous_below_level_3 = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
-        if is_anonymous_below_level_3 or self.authenticate(request.key) is ADMIN_CREDENTIAL:
+        is_unnamed = request.key == ANONYMOUS and self._replica.machine.feature_level < features.ACCOUNTS
+        if is_unnamed or self.authenticate(request.key) is ADMIN_CREDENTIAL:
             return to_command(request.fields)
         return to_authenticated_command(request.fields, request.key)
 

@@ -24,6 +24,7 @@ from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, describe_interpreter
+from danube_raft.wire import features
 from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP
@@ -177,7 +178,7 @@ class StatusService(Service):
     def _count_keys_under_users_prefix(self) -> NodeDiagnostics:
         """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
         machine = self._replica.machine
-        if machine.feature_level == 1:
+        if machine.feature_level < features.RESERVED_KEYS:
             return {}
         copied_user_record_count = (
             len(find_user_record_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
@@ -400,10 +401,10 @@ class EtcdUrlAnnouncer(Service):
             self.wake(NEVER)
             return
         if role.is_member and role.leader_id:
-            if machine.feature_level > 2:
+            if machine.feature_level >= features.ACCOUNTS:
                 self._write_service.propose_command(
                     build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)
                 )
-            elif machine.feature_level == 2 and not is_url_announced:
+            elif machine.feature_level >= features.ETCD_PORT and not is_url_announced:
                 self._write_service.propose(AnnounceOp(self._etcd_url))
         self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)

@@ -42,7 +42,7 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
-from danube_raft.wire import feature_levels, level_1, level_2
+from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
@@ -126,16 +126,11 @@ class Admission(Service):
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
         machine = self._replica.machine
-        if machine.feature_level == 1:
-            level_1.check(request.fields)
-        if machine.feature_level < 3:
-            level_2.check(request.fields)
-            # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
-            if request.key == ANONYMOUS and self._replica.identity.node_id not in machine.member_ids:
-                raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
-        if machine.feature_level < 4:
-            feature_levels.check_level_4_arguments(request.fields)
-        feature_levels.check_operation(OPERATIONS[request.fields[OP]], machine.feature_level)
+        feature_gate.check_write(request.fields, machine.feature_level)
+        is_unnamed = request.key == ANONYMOUS and machine.feature_level < features.ACCOUNTS
+        # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
+        if is_unnamed and self._replica.identity.node_id not in machine.member_ids:
+            raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.

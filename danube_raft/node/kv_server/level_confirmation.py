@@ -24,12 +24,12 @@ from danube_raft.node.kv_server.level_raiser import describe_members
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import Batch, WriteService
+from danube_raft.wire import features
 from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from danube_raft.wire.cluster_operations import ConfirmFeatureLevelOp, DigestOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
-AUTH_FEATURE_LEVEL = 3
 CONFIRMATION_CHECK_INTERVAL_MS = 100
 """Interval between checks while this node has yet to confirm."""
 MIN_DIGEST_INTERVAL_MS = 1_000
@@ -45,7 +45,7 @@ class LevelConfirmation(Service):
         self._admission = admission
         self._write_service = write_service
         self._auth_level_reached_index: int | None = None
-        """The applied index at which this process first had a state at `AUTH_FEATURE_LEVEL` or higher."""
+        """The applied index at which this process first had a state at `features.ACCOUNTS` or higher."""
         self._writes_pending_at_level_raise: list[Batch] = []
         """The batches that were not applied at that time."""
         self._digest_reporter_ids: set[int] = set()
@@ -63,10 +63,10 @@ class LevelConfirmation(Service):
 
     def _track_feature_level(self) -> None:
         machine = self._replica.machine
-        if machine.feature_level >= AUTH_FEATURE_LEVEL and self._auth_level_reached_index is None:
+        if machine.feature_level >= features.ACCOUNTS and self._auth_level_reached_index is None:
             self._auth_level_reached_index = machine.applied_index
             self._writes_pending_at_level_raise = self._write_service.batches.unapplied()
-        if machine.feature_level > AUTH_FEATURE_LEVEL:
+        if machine.feature_level >= features.LEVEL_CONFIRMATION:
             self.wake()
 
     def _has_writes_from_before_raise(self) -> bool:
@@ -89,9 +89,12 @@ class LevelConfirmation(Service):
             self._write_service.propose(ConfirmFeatureLevelOp())
         self.wake(now + CONFIRMATION_CHECK_INTERVAL_MS)
 
+    def _is_confirmed_by_digest(self) -> bool:
+        return features.ACCOUNTS <= self._replica.machine.feature_level < features.LEVEL_CONFIRMATION
+
     def can_report_digest(self) -> bool:
         """Whether this node may report a digest, which counts as its confirmation at level 3."""
-        return self._replica.machine.feature_level != AUTH_FEATURE_LEVEL or not self._has_writes_from_before_raise()
+        return not self._is_confirmed_by_digest() or not self._has_writes_from_before_raise()
 
     def record_reports(self, index: int) -> None:
         """Process new reports for the digest at `index`."""
@@ -100,7 +103,7 @@ class LevelConfirmation(Service):
 
     def _enable_auth(self, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
-        needs_digest = machine.feature_level == AUTH_FEATURE_LEVEL
+        needs_digest = self._is_confirmed_by_digest()
         unconfirmed_member_ids = (
             machine.member_ids - self._digest_reporter_ids if needs_digest else machine.unconfirmed_members
         )
@@ -113,7 +116,7 @@ class LevelConfirmation(Service):
         members = describe_members(machine, unconfirmed_member_ids)
         raise Timeout(
             f"authentication was not enabled: still waiting for {members} to confirm "
-            f"feature level {machine.feature_level}, because a member below level {AUTH_FEATURE_LEVEL} would "
+            f"feature level {machine.feature_level}, because a member below level {features.ACCOUNTS} would "
             "keep serving anonymous clients. Start or reconnect each such member, or remove it, and try again",
             UNCONFIRMED_FEATURE_LEVEL,
         )

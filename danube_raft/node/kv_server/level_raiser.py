@@ -22,6 +22,7 @@ from danube_raft.kv.reserved import count_reserved_prefix_keys, is_feature_level
 from danube_raft.node.kv_server.quota import should_init_quota
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.wire import features
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
 from danube_raft.wire.cluster_operations import RaiseFeatureLevelOp
 from danube_raft.wire.entry import unpack_configuration
@@ -74,10 +75,11 @@ class LevelRaiser(Service):
     def _is_bootstrapping(self) -> bool:
         """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""
         machine = self._replica.machine
-        if machine.feature_level > 1 or machine.cluster_ms >= MAX_NEW_CLUSTER_AGE_MS or not machine.configuration:
+        is_new = machine.feature_level == features.BASE and machine.cluster_ms < MAX_NEW_CLUSTER_AGE_MS
+        if not (is_new and machine.configuration):
             return False
-        has_level_1_member = 1 in map(self._supported_level_by_node_id.get, machine.member_ids)
-        return not has_level_1_member and not is_feature_level_pinned(machine.history, 1)
+        has_level_1_member = features.BASE in map(self._supported_level_by_node_id.get, machine.member_ids)
+        return not has_level_1_member and not is_feature_level_pinned(machine.history, features.BASE)
 
     def role_changed(self, now: int) -> None:
         """Start the wait when a leader is first known."""
@@ -133,7 +135,8 @@ class LevelRaiser(Service):
                 HOLD_FEATURE_LEVEL_KEY,
             )
             return False
-        upgrade_blocking_key_count = count_reserved_prefix_keys(machine.history) if machine.feature_level == 1 else 0
+        has_reserved_keys = machine.feature_level >= features.RESERVED_KEYS
+        upgrade_blocking_key_count = 0 if has_reserved_keys else count_reserved_prefix_keys(machine.history)
         if upgrade_blocking_key_count and upgrade_blocking_key_count != self._upgrade_blocking_key_count:
             log.warning(
                 "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "

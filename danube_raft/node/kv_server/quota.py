@@ -22,11 +22,11 @@ from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.wire import features
 from danube_raft.wire.cluster_operations import QuotaInitOp, QuotaResult, QuotaSetOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
-QUOTA_FEATURE_LEVEL = QuotaInitOp.declaration.feature_level
 CHECK_INTERVAL_MS = 1_000
 """Interval between comparisons of the setting with the quota."""
 FEATURE_LEVEL_WAIT_MS = 30_000
@@ -38,7 +38,7 @@ log = logging.getLogger("danube_raft.kv_server")
 def should_init_quota(machine: Machine, configured_quota_bytes: int) -> bool:
     """Whether the cluster can store a quota and has none, while this node specifies one."""
     return (
-        configured_quota_bytes > 0 and machine.feature_level >= QUOTA_FEATURE_LEVEL and not machine.stored_quota_bytes
+        configured_quota_bytes > 0 and machine.feature_level >= features.STORED_QUOTA and not machine.stored_quota_bytes
     )
 
 
@@ -68,7 +68,7 @@ class QuotaService(Service):
 
     def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
         """Propose without delay when the feature level rises."""
-        if self._replica.machine.feature_level >= QUOTA_FEATURE_LEVEL:
+        if self._replica.machine.feature_level >= features.STORED_QUOTA:
             self.wake()
 
     def tick(self, now: int) -> None:
@@ -111,5 +111,5 @@ class QuotaService(Service):
             log.warning(
                 "the setting quota_bytes (%d) takes effect at feature level %d; the cluster has level %d, and its "
                 "quota is %d bytes until then",
-                self._configured_quota_bytes, QUOTA_FEATURE_LEVEL, machine.feature_level, machine.quota_bytes,
+                self._configured_quota_bytes, features.STORED_QUOTA, machine.feature_level, machine.quota_bytes,
             )  # fmt: skip

@@ -32,7 +32,7 @@ from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
-from danube_raft.wire import client
+from danube_raft.wire import client, features
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.declarations import Operation, ResultT
@@ -162,7 +162,7 @@ class BackupScheduler:
     def _hold_lease(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
-        if self._request(StatusOp()).status["feature_level"] > 1:
+        if self._request(StatusOp()).status["feature_level"] >= features.ETCD_LEASES:
             with suppress(errors.NoSpace, errors.Overloaded):
                 self._request(LeaseGrantOp(ttl_ms=LEASE_TTL_MS, id=BACKUP_LEASE_ID))
                 self._renew_lease_at = time.monotonic() + LEASE_TTL_MS / 4_000

@@ -3,7 +3,7 @@
 The process is monitored like the three core processes, but if it fails, it is restarted alone. It also survives a
 restart of the core processes, because some etcd clients never reopen a closed watch.
 
-The node is ready only when the etcd port is listening. The exception is a cluster below ETCD_MIN_FEATURE_LEVEL, because
+The node is ready only when the etcd port is listening. The exception is a cluster below features.ETCD_PORT, because
 a rolling upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised
 its level before the kv-server is ready (`kv_server/level_raiser.py`).
 """
@@ -18,10 +18,11 @@ from typing import cast
 
 from danube_raft import errors
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import ETCD, ETCD_MIN_FEATURE_LEVEL
+from danube_raft.node.handler import ETCD
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
+from danube_raft.wire import features
 from danube_raft.wire.local import (
     FailureReport,
     MetricsReply,
@@ -71,11 +72,11 @@ class EtcdProcess:
         """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
             return ""
-        # Below ETCD_MIN_FEATURE_LEVEL the port does not listen anyway, so a process that runs again has recovered.
-        is_last_failure_obsolete = feature_level < ETCD_MIN_FEATURE_LEVEL and any(view.report for view in self.view)
+        # Below features.ETCD_PORT the port does not listen anyway, so a process that runs again has recovered.
+        is_last_failure_obsolete = feature_level < features.ETCD_PORT and any(view.report for view in self.view)
         if self.failure and not is_last_failure_obsolete:
             return f"the etcd port is not listening: {self.failure}"
-        return "the etcd port is not listening yet" if feature_level >= ETCD_MIN_FEATURE_LEVEL else ""
+        return "the etcd port is not listening yet" if feature_level >= features.ETCD_PORT else ""
 
     def monitor(self, now: int, start_child: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.

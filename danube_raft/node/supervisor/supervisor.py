@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
-from danube_raft.node.handler import CONSENSUS, ETCD_MIN_FEATURE_LEVEL, KV, LOG, PROCESSES, SUPERVISOR
+from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import (
@@ -53,6 +53,7 @@ from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_c
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
+from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
@@ -409,7 +410,7 @@ class Supervisor:
         feature_level = self._view.report(KV).get("feature_level", 1)
         if not self._config.has_client_port:
             # The node has no other clients, so it is never ready without its etcd port.
-            feature_level = max(feature_level, ETCD_MIN_FEATURE_LEVEL)
+            feature_level = max(feature_level, features.ETCD_PORT)
         unready_reason = self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
         if not self._ready_at:
             return

@@ -7,7 +7,7 @@ from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, BACKOFF_MIN_MS, TIM
 from danube_raft.client.core.endpoints import RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
-from danube_raft.wire import codec, level_1
+from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import (
     MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
@@ -242,7 +242,7 @@ def test_feature_level_rejection_leaves_write_uncertain(op, arguments):
     driver.wait()
     request = driver.send()
     with pytest.raises(errors.Rejected) as rejection:
-        level_1.check(request)
+        feature_gate.check_write(request, 1)
     driver.reject(request, rejection.value)
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 

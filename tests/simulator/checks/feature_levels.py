@@ -4,7 +4,7 @@ Until the feature level rises, the log contains nothing that release 0.1.0 does 
 command as invalid, and its state would diverge. The same holds for release 0.2.0 until level 3, and for release
 0.3.0 until level 4.
 
-The supported commands come from each release's compatibility fixture. The check does not use `wire/level_1.py`, which
+The supported commands come from each release's compatibility fixture. The check avoids `wire/feature_gate.py`, which
 enforces this rule in the product.
 """
 

@@ -38,7 +38,7 @@ from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
 from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.storage.converted_dir import StagingDir
 from danube_raft.storage.data_dir import NODE_ID_LIMIT
-from danube_raft.wire import codec, peer
+from danube_raft.wire import codec, features, peer
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
@@ -386,7 +386,7 @@ class ConversionBootstrap(Bootstrap):
             for seed in self._seeds.others
             if seed.info
             and seed.has_recent_reply(now)
-            and seed.info.feature_level > 1
+            and seed.info.feature_level > features.BASE
             and not seed.info.conversion_offer
         }
         missing_members = [

@@ -4,7 +4,7 @@ import pytest
 from kv_driver import request
 
 from danube_raft.errors import ProtocolVersion
-from danube_raft.wire import level_1
+from danube_raft.wire import feature_gate
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from danube_raft.wire import level_1
 )  # fmt: skip
 def test_feature_level_1_rejects_level_2_features(command):
     with pytest.raises(ProtocolVersion, match="needs feature level 2"):
-        level_1.check(request(*command))
+        feature_gate.check_write(request(*command), 1)
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_feature_level_1_rejects_level_2_features(command):
 )  # fmt: skip
 def test_feature_level_1_rejects_writes_to_reserved_prefixes(command):
     with pytest.raises(ProtocolVersion, match=r"reserved for counters|reserved for users"):
-        level_1.check(request(*command))
+        feature_gate.check_write(request(*command), 1)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_feature_level_1_rejects_writes_to_reserved_prefixes(command):
 )
 def test_feature_level_1_rejects_overlapping_deletes_in_txn(steps):
     with pytest.raises(ProtocolVersion, match="a transaction that deletes"):
-        level_1.check(request("txn", (), (), steps))
+        feature_gate.check_write(request("txn", (), (), steps), 1)
 
 
 @pytest.mark.parametrize(
@@ -61,4 +61,4 @@ def test_feature_level_1_rejects_overlapping_deletes_in_txn(steps):
     ],
 )  # fmt: skip
 def test_feature_level_1_accepts_writes_of_release_0_1_0(command):
-    level_1.check(request(*command))
+    feature_gate.check_write(request(*command), 1)
