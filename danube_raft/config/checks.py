@@ -184,7 +184,7 @@ def _check_addresses(config: Config) -> None:
         split_address("health_listen", config.health_listen)
         listeners.insert(0, ("health_listen", config.health_listen))
     for name, address in listeners:
-        may_be_open = config.insecure or (name == "raft_listen" and config.etcd_access_rules)
+        may_be_open = config.insecure or (name == "raft_listen" and config.access_policy.allows_open_raft_port)
         _require(
             may_be_open or config.has_cluster_key or is_loopback(split_listen_address(name, address)[0]),
             f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "

@@ -74,14 +74,14 @@ def _check_listener(config: Config, name: str, url: EtcdUrl) -> None:
     """Unless etcd's rules apply, a listener must not bypass the authentication that a cluster key enables."""
     if url.uses_tls and not config.has_etcd_certificate:
         raise ConfigInvalid(f"{name} = {url.text!r} uses TLS, which needs etcd_cert_file")
-    if url.is_local or config.etcd_access_rules:
+    if url.is_local or config.access_policy.allows_open_etcd_port:
         return
     if not config.insecure and not config.has_cluster_key:
         raise ConfigInvalid(
             f"{name} = {url.text!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or "
             "set insecure: true to give everyone on the network full access"
         )
-    has_way_to_authenticate = url.uses_tls or config.etcd_plaintext_passwords
+    has_way_to_authenticate = url.uses_tls or config.access_policy.accepts_plaintext_passwords
     if config.has_cluster_key and not has_way_to_authenticate and name != "etcd_metrics_listen":
         remedy = "use https" if config.has_etcd_certificate else "set etcd_cert_file"
         raise ConfigInvalid(

@@ -15,6 +15,7 @@ import json
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple
 
+from danube_raft.config.access_policy import AccessPolicy
 from danube_raft.config.addresses import LOCAL, is_loopback, local_socket_path, split_address, split_listen_address
 from danube_raft.config.etcd_urls import EtcdUrl, parse_urls
 from danube_raft.wire.limits import (
@@ -493,9 +494,23 @@ class Config:
         return not self.has_cluster_key and not all(map(is_loopback, hosts))
 
     @property
+    def access_policy(self) -> AccessPolicy:
+        """The rules for access to this node's ports."""
+        is_like_etcd = self.etcd_access_rules
+        return AccessPolicy(
+            allows_open_raft_port=is_like_etcd,
+            allows_open_etcd_port=is_like_etcd,
+            accepts_plaintext_passwords=is_like_etcd or self.etcd_plaintext_passwords,
+            accepts_password_without_certificate=not is_like_etcd and bool(self.etcd_client_ca_file),
+            requires_credentials_for_metrics=not is_like_etcd,
+            rejects_certificate_users_in_gateway=is_like_etcd and self.etcd_certificate_users,
+            uses_last_common_name=is_like_etcd,
+        )
+
+    @property
     def is_exposed(self) -> bool:
-        """Whether an open port rules out authentication. As in etcd, `etcd_access_rules` permits an open Raft port."""
-        if self.is_raft_port_open and not self.etcd_access_rules:
+        """Whether an open port rules out authentication."""
+        if self.is_raft_port_open and not self.access_policy.allows_open_raft_port:
             return True
         is_local = not self.has_client_port or is_loopback(split_address("client_listen", self.client_listen)[0])
         return not (self.has_cluster_key or is_local)

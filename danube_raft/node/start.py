@@ -243,7 +243,7 @@ def _log_open_ports(config: Config) -> None:
             "this node has no cluster key: any client that can connect to %s can read and modify all data",
             config.client_listen,
         )
-    if config.etcd_access_rules and config.is_raft_port_open:
+    if config.access_policy.allows_open_raft_port and config.is_raft_port_open:
         log.warning(
             "the peer port %s uses neither encryption nor authentication: anyone who can connect to it can read and "
             "modify all data, even if clients must authenticate. Use peer certificates, or restrict it with a firewall",

@@ -213,7 +213,8 @@ class EtcdRouter:
         elif path in probes.PATHS:
             probes.serve(exchange, path, self._health_check_client, self.has_leader)
         elif path == "/metrics" and self._fetch_metrics is not None:
-            client = None if self._config.etcd_access_rules else self._callers.client_for_request(exchange)
+            needs_credentials = self._callers.policy.requires_credentials_for_metrics
+            client = self._callers.client_for_request(exchange) if needs_credentials else None
             serve_metrics(exchange, client, self._fetch_metrics)
         elif reason := unsupported.explain_route(path):
             respond_error(exchange, 501, Status.UNIMPLEMENTED, reason)

@@ -1,8 +1,8 @@
 """`/metrics` on the etcd port: the same text as at `health_listen`.
 
 Every client that the port serves may read it. A client that needs credentials must therefore present the token or the
-certificate of an existing user, who needs no permission. As in etcd, `etcd_metrics_listen` and `etcd_access_rules`
-require neither.
+certificate of an existing user, who needs no permission. As in etcd, `etcd_metrics_listen` requires neither,
+and the access policy may waive them.
 """
 
 from __future__ import annotations

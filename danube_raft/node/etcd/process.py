@@ -94,7 +94,7 @@ class _EtcdProcess:
         self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        find_user = partial(certificate_user, prefers_last=boot.config.etcd_access_rules)
+        find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
         self._monitoring_port = GrpcPort(
@@ -204,7 +204,7 @@ class _EtcdProcess:
 
     async def _poll_auth_enabled(self) -> None:
         """With a cluster key and authentication enabled, a password may replace the certificate, unlike in etcd."""
-        while self._boot.keys is not None and self._config.etcd_client_ca_file and not self._config.etcd_access_rules:
+        while self._boot.keys is not None and self._config.access_policy.accepts_password_without_certificate:
             if status := await self._query_node_status():
                 self._certificates.is_client_certificate_optional = status["auth_enabled"]
             await asyncio.sleep(AUTH_POLL_INTERVAL_S)

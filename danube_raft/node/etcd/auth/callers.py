@@ -3,13 +3,12 @@
 While authentication is disabled, the following callers are *open*, which means that they have unrestricted access:
 
     without a cluster key, or    all
-    with `etcd_access_rules`
+    if the access policy says so
     with a cluster key           all callers of a loopback address or Unix socket if there is no client CA; with
                                  `etcd_certificates_admin`, also callers that present a certificate
 
-A listener that other hosts reach without TLS ignores tokens, unless `etcd_plaintext_passwords` or `etcd_access_rules`
-is set. With `etcd_access_rules` and authentication enabled, the JSON gateway rejects a caller whose certificate names a
-user, as etcd's does.
+A listener that other hosts reach without TLS ignores tokens, unless the policy (`config/access_policy.py`) accepts
+plaintext passwords.
 """
 
 from __future__ import annotations
@@ -41,13 +40,14 @@ class Callers:
     def __init__(self, link: NodeLink, has_cluster_key: bool) -> None:
         self._config = link.config
         self._link = link
-        self._is_open_to_all = not has_cluster_key or link.config.etcd_access_rules
+        self.policy = link.config.access_policy
+        self._is_open_to_all = not has_cluster_key or self.policy.allows_open_etcd_port
         self._client_cache: dict[tuple[Caller, str | None], Client] = {}
 
     def client_for_json_request(self, exchange: Exchange) -> Client:
         """The sender of a request to the JSON gateway."""
-        caller, config = exchange.caller, self._config
-        if not (caller.user and config.etcd_access_rules and config.etcd_certificate_users):
+        caller = exchange.caller
+        if not (caller.user and self.policy.rejects_certificate_users_in_gateway):
             return self.client_for_request(exchange)
         credentials = Credentials(has_open_access=True)
         user = pack_caller(credentials.pack(), caller.host.encode())
@@ -78,9 +78,7 @@ class Callers:
             has_open_access = self._is_open_to_all or (caller.is_local and not config.etcd_client_ca_file)
         else:
             has_open_access = self._is_open_to_all or config.etcd_certificates_admin
-        accepts_passwords = (
-            caller.is_local or caller.uses_tls or config.etcd_plaintext_passwords or config.etcd_access_rules
-        )
+        accepts_passwords = caller.is_local or caller.uses_tls or self.policy.accepts_plaintext_passwords
         is_token_ignored = bool(token) and not accepts_passwords
         name = caller.user if caller.user and config.etcd_certificate_users else ""
         credentials = Credentials(has_open_access, b"" if is_token_ignored else token, name.encode())
