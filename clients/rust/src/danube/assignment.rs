@@ -23,18 +23,13 @@ use futures_util::stream::{iter, unfold, Stream, StreamExt as _};
 use serde_json::Value;
 use tokio::time::{sleep, Instant};
 
+use super::keys::{parse_assignment, registered_broker, BROKERS_PREFIX, REGISTRATION_PREFIX, UNASSIGNED_PREFIX};
 use super::writer::ConditionalWrite;
 use crate::mirror::Mirror;
 use crate::record::{Event, Kind, Record};
 use crate::session::lock_mutex;
 use crate::transaction::{Condition, Step};
 
-/// Followed by `/NAMESPACE/TOPIC`.
-pub(super) const UNASSIGNED_PREFIX: &str = "/cluster/unassigned";
-/// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
-const BROKERS_PREFIX: &str = "/cluster/brokers/";
-/// Followed by `/BROKER`.
-pub(super) const REGISTRATION_PREFIX: &str = "/cluster/register";
 /// The interval at which the leading broker repeats events.
 const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,31 +65,6 @@ impl Drop for LeaderGuard {
     fn drop(&mut self) {
         self.0.leader_count.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Split the key of an assignment into the broker ID and `/NAMESPACE/TOPIC`.
-pub(super) fn parse_assignment(key: &str) -> Option<(&str, &str)> {
-    let remainder = key.strip_prefix(BROKERS_PREFIX)?;
-    let (broker, topic) = remainder.split_at(remainder.find('/')?);
-    topic[1..].contains('/').then_some((broker, topic))
-}
-
-/// Whether the prefix is `/cluster/brokers/BROKER`, which that broker watches to load and drop its topics.
-pub(super) fn is_broker_prefix(prefix: &str) -> bool {
-    prefix
-        .strip_prefix(BROKERS_PREFIX)
-        .is_some_and(|broker| !broker.is_empty())
-}
-
-/// Return the broker ID, if the key is a broker's registration.
-pub(super) fn registered_broker(key: &str) -> Option<&str> {
-    key.strip_prefix(REGISTRATION_PREFIX)?.strip_prefix('/')
-}
-
-/// Whether the marker makes the topic's old broker unload the topic instead of deleting it.
-pub(super) fn is_unload_marker(marker: Option<&Record>) -> bool {
-    let marker = marker.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    marker.is_some_and(|marker| marker["reason"] == "unload")
 }
 
 impl Assignments {

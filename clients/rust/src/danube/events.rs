@@ -11,10 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use danube_core::metadata::{MetadataError, WatchEvent};
 
-use super::assignment::{is_broker_prefix, is_unload_marker, parse_assignment, UNASSIGNED_PREFIX};
+use super::conversion::to_metadata_error;
+use super::keys::{is_broker_prefix, is_unload_marker, parse_assignment, UNASSIGNED_PREFIX};
 use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
-use super::store::{to_i64, to_metadata_error, Store};
+use super::store::Store;
 use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
@@ -101,7 +102,7 @@ impl EventStream {
             return Ok(());
         }
         self.assignments.remove(&record.key);
-        let (history, operation_name) = (self.store.history(), format!("verify the delete of {}", record.key));
+        let (history, operation_name) = (&self.store.history, format!("verify the delete of {}", record.key));
         let is_running = |_: &Error| history.ensure_running().is_ok();
         let verify = || self.verify_unassignment(record, topic, has_receipt);
         retry(&operation_name, is_running, verify).await
@@ -109,7 +110,7 @@ impl EventStream {
 
     /// Stops the broker unless Danube can handle the delete of an assignment.
     async fn verify_unassignment(&self, deleted: &Record, topic: &str, has_receipt: bool) -> Result<()> {
-        let (history, mirror) = (self.store.history(), self.store.mirror());
+        let (history, mirror) = (&self.store.history, &self.store.mirror);
         history.verify().await?;
         mirror.wait(deleted.mod_revision).await?;
         if !has_receipt && !has_legacy_broker(mirror)? {
@@ -133,7 +134,7 @@ impl EventStream {
         let is_unloading = is_unload_marker(self.store.mirror().get(&marker_key)?.as_deref());
         Ok(match marker_at_delete {
             Err(Error::Rejected(Reason::Compacted, _)) => {
-                !is_unloading && self.store.assignments().is_assigned_or_marked(topic)
+                !is_unloading && self.store.assignments.is_assigned_or_marked(topic)
             }
             // A failover deletes the assignment and writes the marker in one transaction.
             Ok(Some(marker)) if marker.mod_revision == revision => true,
@@ -160,37 +161,11 @@ impl EventStream {
         old_assignments.retain(|key, revision| self.assignments.get(key) != Some(revision));
         if let Some((_, topic)) = old_assignments.keys().find_map(|key| parse_assignment(key)) {
             let cause = format!("it lost topic {topic} during a gap in its watch ({cause})");
-            return to_metadata_error(self.store.history().report_lost_topic(&cause));
+            return to_metadata_error(self.store.history.report_lost_topic(&cause));
         }
         // The new watch starts before the broker reloads its state, so no change is missed.
         self.store.wait_for_mirror(self.watch.revision()).await;
         // Danube's brokers match the word "lagged".
         MetadataError::WatchError("watch lagged: events may have been missed; reload the watched keys".to_owned())
-    }
-}
-
-impl From<Event> for WatchEvent {
-    fn from(event: Event) -> WatchEvent {
-        let Record {
-            key,
-            value,
-            mod_revision,
-            version,
-            ..
-        } = event.record;
-        let (key, mod_revision, version) = (key.into_bytes(), Some(to_i64(mod_revision)), Some(to_i64(version)));
-        match event.kind {
-            Kind::Put => WatchEvent::Put {
-                key,
-                value,
-                mod_revision,
-                version,
-            },
-            Kind::Delete => WatchEvent::Delete {
-                key,
-                mod_revision,
-                version,
-            },
-        }
     }
 }

@@ -55,7 +55,7 @@ impl Leadership {
         let lock = Arc::new(Mutex::new(None));
         let (task_store, held_lock) = (store.clone(), lock.clone());
         tokio::spawn(async move {
-            let (client, history) = (task_store.client().clone(), task_store.history().clone());
+            let (client, history) = (task_store.client().clone(), task_store.history.clone());
             let heartbeat_signal = Arc::new(Notify::new());
             let campaign = campaign_while_responsive(task_store, broker_id, held_lock, heartbeat_signal.clone());
             tokio::select! {
@@ -156,7 +156,7 @@ async fn campaign(store: &Store, broker_id: u64, held_lock: &Mutex<Option<Lock>>
                 let lock_loss = lock.when_lost();
                 *lock_mutex(held_lock) = Some(lock);
                 let _guard = LockGuard(held_lock);
-                let _leader_guard = store.assignments().register_leader();
+                let _leader_guard = store.assignments.register_leader();
                 let reason = lock_loss.await;
                 tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
             }

@@ -14,10 +14,13 @@
 //! `docs/guides/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
+mod conversion;
 mod events;
 mod history;
+mod keys;
 mod leadership;
 mod nodes;
+mod operations;
 mod outage;
 mod receipt;
 mod status;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde_json::{json, Value};
 
-use super::assignment::REGISTRATION_PREFIX;
+use super::keys::REGISTRATION_PREFIX;
 use crate::client::Client;
 use crate::error::Result;
 use crate::mirror::Mirror;
