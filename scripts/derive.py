@@ -1,4 +1,4 @@
-"""Generate the synchronous client and its base classes from the asyncio sources. With `--check`, fail if stale.
+"""Generate the synchronous client and its base class from the asyncio sources. With `--check`, fail if stale.
 
 The rules only strip the asynchronous syntax and rename, in code and docstrings alike. Write the asyncio sources so that
 the result is idiomatic synchronous code: no comprehension that would only copy, and no `(await …)` inside an
@@ -15,8 +15,6 @@ from pathlib import Path
 CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
 GENERATED_MODULES = {
     "requests": "Request dispatch for the synchronous client: discovery, pagination, and opening watches.",
-    "administration": "Administrative methods of the synchronous client.",
-    "bulk": "Bulk methods of the synchronous client.",
     "store": "The synchronous client, `MetadataStore`.",
     "election": "Leader elections for the synchronous client. An election is a lock whose value identifies the leader.",
 }

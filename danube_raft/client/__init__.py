@@ -8,6 +8,6 @@
 Mirrors, connections, leases and locks need background work, which is implemented once, in `aio/`. The synchronous store
 runs that code in a thread (`sync/background.py`).
 
-`scripts/derive.py` generates `store`, `requests`, `bulk`, `administration` and `election` in `sync/` from the modules
-in `aio/`. From the rest of the project, the client imports only `wire`, `net` and `errors`.
+`scripts/derive.py` generates `store`, `requests` and `election` in `sync/` from the modules in `aio/`.
+From the rest of the project, the client imports only `wire`, `net` and `errors`.
 """

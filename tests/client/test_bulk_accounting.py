@@ -22,7 +22,7 @@ from danube_raft.wire import client as wire
 
 SEEDS = series(250, long=1_000)
 TIMEOUT_MS = 30_000
-BULK_MODULES = ("bulk.py", "backlog.py", "reader.py", "pipeline.py")
+BULK_MODULES = ("store.py", "backlog.py", "reader.py", "pipeline.py")
 
 
 class ApplicationError(Exception):

@@ -5,18 +5,31 @@ The synchronous client, `MetadataStore`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
-from danube_raft.client.core import comparison, operation
+from danube_raft.client.core import comparison, operation, pipeline
+from danube_raft.client.core.backlog import Backlog, IncompleteReporter
+from danube_raft.client.core.call import RETRYABLE_ERRORS, Call, uncertain_member_change_error
 from danube_raft.client.core.comparison import RequestSequence
-from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.operation import Request, build_request
+from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
+from danube_raft.client.core.operation import (
+    NodeDigest,
+    NodeName,
+    Paths,
+    Progress,
+    Request,
+    SnapshotInfo,
+    build_request,
+    build_request_without_result,
+)
+from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.record import (
     Event,
     LeaseInfo,
+    LockInfo,
     MetaOptions,
     PutResult,
     QueuePosition,
@@ -25,24 +38,70 @@ from danube_raft.client.record import (
     VersionedValue,
     lease_id,
 )
-from danube_raft.client.sync.administration import Administration
-from danube_raft.client.sync.bulk import Bulk
+from danube_raft.client.sync.channel import Items, run_callback, run_in_thread, sleep_ms
 from danube_raft.client.sync.election import Election
 from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.client.sync.lease import Lease, Lock
 from danube_raft.client.sync.mirror import Connection, Mirror
-from danube_raft.client.sync.requests import Consistency
+from danube_raft.client.sync.reader import InputReader
+from danube_raft.client.sync.requests import Consistency, StoreBase
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.errors import Compacted, Rejected
-from danube_raft.wire.client import SESSION
+from danube_raft.client.value import JSON
+from danube_raft.errors import (
+    ClusterIdMismatch,
+    Compacted,
+    DanubeRaftError,
+    Incomplete,
+    InvalidArgument,
+    NoConnection,
+    PermissionDenied,
+    Rejected,
+    Uncertain,
+)
+from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
+from danube_raft.wire.cluster_operations import (
+    ChangeMembersOp,
+    DiagnosticsOp,
+    DigestOp,
+    MemberReportOp,
+    MembersOp,
+    StatusOp,
+    UsageOp,
+)
+from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
+from danube_raft.wire.status import (
+    MemberChangeProgress,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    NodeUsage,
+    QuotaStatus,
+)
+from danube_raft.wire.user_operations import (
+    AuthDisableOp,
+    AuthEnableOp,
+    RoleAddOp,
+    RoleGrantOp,
+    RoleRemoveOp,
+    RoleRevokeOp,
+    UserCopiesOp,
+    UserCreateOp,
+    UserGrantRoleOp,
+    UserKeyAddOp,
+    UserKeyRemoveOp,
+    UserPasswordOp,
+    UserRemoveOp,
+    UserRevokeRoleOp,
+    WhoamiOp,
+)
 
 T = TypeVar("T")
 MIRROR_MAX_BYTES = 256 << 20
 """Default memory limit of a mirror."""
 
 
-class MetadataStore(Bulk, Administration):
+class MetadataStore(StoreBase):
     """A client for a danube-raft cluster, with automatic retries and failover between nodes.
 
     The client connects on its first request. Use it as a context manager, or call `close` after use. Retried
@@ -366,6 +425,170 @@ class MetadataStore(Bulk, Administration):
             cluster_id = call.cluster_id
             next_request = partial(request_sequence.send, (request.decode(call.result), call.revision))
 
+    # ---------------------------------------------------------------- bulk reads and writes
+
+    def put_many(
+        self,
+        items: Mapping[Any, Any] | Items[tuple[str | bytes, Any]],
+        *,
+        lease: SupportsIndex = 0,
+        on_result: Callable[[Any, PutResult], object] | None = None,
+        on_error: Callable[[Any, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
+    ) -> int:
+        """Write many keys with pipelined requests.
+
+        The call is not atomic. Each put is applied exactly once and has its own timeout. Puts of the same key are
+        applied in input order, and puts of different keys in any order. Callbacks are called in input order. Each
+        value is encoded as soon as the iterable yields it.
+
+        Args:
+            items: A mapping, or an iterable of `(key, value)` pairs of any length.
+            lease: A lease or lease ID to attach all keys to.
+            on_result: Called as `on_result(item, result)` for each successful put.
+            on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
+                the first failure stops the call once the puts in flight have completed.
+            on_incomplete: Called once before any exception leaves the call, including a cancellation or
+                `KeyboardInterrupt`. It receives an `Incomplete` with every item that was taken from the input and not
+                yet reported. It must be a regular function.
+
+        Returns:
+            The number of successful puts.
+
+        Raises:
+            Incomplete: A put failed and there is no `on_error`, or the cluster became unavailable. If the cluster is
+                unavailable before the first put, the underlying error is raised instead.
+        """
+        pairs = items.items() if isinstance(items, Mapping) else items
+        backlog = Backlog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        return self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
+
+    def txn_many(
+        self,
+        txns: Items[Txn],
+        *,
+        on_result: Callable[[Txn, Outcome], object] | None = None,
+        on_error: Callable[[Txn, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
+    ) -> int:
+        """Run many independent transactions with pipelined requests.
+
+        Each transaction is atomic and is applied exactly once. Transactions are applied in any order, even if they use
+        the same keys. Callbacks are called in input order. The values of each transaction are encoded as soon as the
+        iterable yields it.
+
+        Args:
+            txns: An iterable of transactions of any length.
+            on_result: Called as `on_result(txn, outcome)` for each transaction that was applied.
+            on_error: Called as `on_error(txn, error)` for each failed transaction, after which the call continues.
+            on_incomplete: Called once with the unreported transactions if an exception ends the call, as in `put_many`.
+
+        Returns:
+            The number of transactions whose conditions held.
+
+        Raises:
+            Incomplete: The call stopped early, as in `put_many`.
+        """
+        backlog = Backlog(partial(pipeline.prepare_txn, self._codec))
+        return self._write_many(txns, backlog, on_result, on_error, on_incomplete)
+
+    def get_many(
+        self, keys: Items[str | bytes], *, revision: int | None = None, consistency: Consistency = None
+    ) -> Generator[Record | None, None, None]:
+        """Read many keys with pipelined requests, and yield the record of each key (or None) in input order.
+
+        A failed read raises its error when the iteration reaches that key. To stop early, close the generator.
+
+        Args:
+            keys: An iterable of keys of any length.
+            revision: Revision to read all keys at. Without it, the reads may observe different revisions.
+            consistency: Consistency level. Defaults to the client's level.
+        """
+        backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
+        consistency = self._consistency if consistency is None else consistency
+        reader = self._create_input_reader(keys, backlog)
+        with reader, closing(self._run_pipelined(reader, consistency, stops_at_error=True)) as results:
+            for jobs in results:
+                if isinstance(jobs, DanubeRaftError):
+                    raise jobs
+                for job in jobs:
+                    if job.error is not None:
+                        raise job.error
+                    backlog.remove_oldest_item()
+                    yield job.result
+
+    def _write_many(
+        self,
+        items: Items[Any],
+        backlog: Backlog,
+        on_result: Callable[[Any, Any], object] | None,
+        on_error: Callable[[Any, DanubeRaftError], object] | None,
+        on_incomplete: Callable[[Incomplete], object] | None,
+    ) -> int:
+        with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
+            reader = self._create_input_reader(items, backlog)
+            with reader, closing(self._run_pipelined(reader, SESSION, on_error is None)) as results:
+                cause = _report_write_results(results, backlog, on_result, on_error)
+            if cause is not None:
+                raise incomplete_reporter.build_error(cause)
+            return backlog.success_count
+
+    def _create_input_reader(self, items: Items[Any], backlog: Backlog) -> InputReader:
+        self._pool.check_usable()
+        if isinstance(items, str | bytes | Txn):
+            raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
+        return InputReader(items, backlog)
+
+    def _run_pipelined(
+        self, reader: InputReader, consistency: str, stops_at_error: bool
+    ) -> Generator[list[Job] | DanubeRaftError, None, None]:
+        """Yield the finished jobs in input order.
+
+        If the cluster is unavailable, yield that error last; errors of the input are raised.
+        """
+        pool, cluster_id = self._pool, 0
+        session, serial_permits = pool.session, pool.serial_permits
+
+        def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
+            if pool.owner.closed:
+                pool.check_usable()
+            return Call(
+                session,
+                self._endpoints,
+                request.op,
+                request.args,
+                now,
+                timeout_ms,
+                consistency,
+                cluster_id=cluster_id,
+                claim=bulk_pipeline.claim,
+            )
+
+        bulk_pipeline = Pipeline(new_call, serial_permits, self._timeout_ms, stops_at_error)
+        while not bulk_pipeline.has_stopped_on_error:
+            if not bulk_pipeline.queued_jobs:
+                bulk_pipeline.queued_jobs.extend(reader.read_batch())
+            if not bulk_pipeline.queued_jobs:
+                return
+            try:
+                # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
+                # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
+                probe_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
+                probe_call = self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
+                cluster_id, bulk_pipeline.has_timed_out = probe_call.cluster_id, False
+                pool.run_pipeline(bulk_pipeline)
+            except DanubeRaftError as error:
+                if bulk_pipeline.has_started:
+                    # A signal handler raised this error, so it does not describe the items.
+                    raise
+                yield error
+                return
+            finished_jobs = bulk_pipeline.pop_finished()
+            for start_index in range(0, len(finished_jobs), ITEMS_PER_YIELD):
+                if start_index:
+                    sleep_ms(0)
+                yield finished_jobs[start_index : start_index + ITEMS_PER_YIELD]
+
     # ---------------------------------------------------------------- leases and locks
 
     def lease_grant(self, ttl_ms: int, *, lease: SupportsIndex = 0) -> int:
@@ -508,3 +731,507 @@ class MetadataStore(Bulk, Administration):
             endpoint: Client address of the node, as `host:port`. Defaults to the client's first endpoint.
         """
         return LeadershipHandle(self._endpoints.addresses[0] if endpoint is None else endpoint, self._pool)
+
+    # ---------------------------------------------------------------- nodes, snapshots and digests
+    # With authentication enabled, most of the remaining methods require an admin's access key.
+
+    def status(self, endpoint: str | None = None) -> NodeStatus:
+        """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
+        return self._send(build_request(StatusOp(), lambda result: result.status), None, endpoint)
+
+    def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
+        """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
+
+        This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
+        information.
+        """
+        return self._send(build_request(DiagnosticsOp(), lambda result: result.diagnostics), None, endpoint)
+
+    def usage(self, endpoint: str | None = None) -> NodeUsage:
+        """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
+
+        A node starts collecting usage at the first call and stops 30 seconds after the last call, so the first response
+        reports only watches.
+
+        Returns:
+            A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
+        """
+        return self._send(build_request(UsageOp(), lambda result: result.usage), None, endpoint)
+
+    def member_report(self, node_id: int, report: str, endpoint: str | None = None) -> dict[str, Any]:
+        """Return a report of a member that this client cannot connect to. Another node fetches it over its peer link.
+
+        Args:
+            node_id: The ID of the member.
+            report: `"status"`, `"diagnostics"` or `"usage"`. The result is that of the method with this name.
+            endpoint: The node that fetches the report. Defaults to any node.
+
+        Raises:
+            Timeout: The member did not respond. Members of release 0.3.0 and older never do.
+        """
+        request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
+        return self._send(request, None, endpoint)
+
+    def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
+        """List the locks and elections under `prefix`, from one node's local state.
+
+        Returns:
+            The locks, and whether the list is complete. In a very large store it may be incomplete.
+        """
+        return self._send(operation.lock_list(self._codec, prefix))
+
+    def whoami(self) -> dict[str, Any]:
+        """Return the user that this client's access key belongs to, and that user's permissions.
+
+        In the result, `client_port` lists the public keys with which nodes authenticate to clients. For a user with
+        roles, `roles` maps each role to the key, range end and access type of its permissions. `snapshot` is
+        present only for a user with the snapshot permission.
+        """
+        return self._send(build_request(WhoamiOp(), lambda result: result.identity))
+
+    def snapshot_take(self, index: int = 0, *, consistency: Consistency = None) -> tuple[int, SnapshotInfo | None]:
+        """Request a snapshot that includes the log up to `index`. Use a client with a single endpoint.
+
+        Args:
+            index: A log index. 0 means the node's applied index.
+            consistency: Consistency level if `index` is 0. Defaults to the client's level. With `"linearizable"`, the
+                snapshot contains every write that was acknowledged before the call. `"stale"` works without a quorum,
+                also on a node that has restarted, but the snapshot may lack acknowledged writes.
+
+        Returns:
+            The index, and the snapshot's metadata. If the metadata is None, the snapshot is not ready: call this method
+            again with the returned index.
+        """
+        if index:
+            # The index alone determines what the snapshot must contain.
+            return self._send(operation.snapshot_take(index), STALE)
+        if (consistency or self._consistency) == LINEARIZABLE:
+            self._call(operation.empty_read(), LINEARIZABLE)
+        return self._send(operation.snapshot_take(index), consistency)
+
+    def snapshot_chunk(self, meta: SnapshotInfo, offset: int) -> bytes | None:
+        """Read up to 1 MiB of a snapshot file.
+
+        All chunks must come from the same node, so use a client with a single endpoint.
+
+        Args:
+            meta: The metadata that `snapshot_take` returned.
+            offset: Offset into the file in bytes.
+
+        Returns:
+            The chunk, empty bytes at the end of the file, or None if a newer snapshot has replaced the file.
+        """
+        return self._send(operation.snapshot_chunk(meta, offset))
+
+    def digest(self) -> int:
+        """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
+        return self._send(build_request(DigestOp(), lambda result: result.entry_index))
+
+    def digest_reports(self, index: int = 0, endpoint: str | None = None) -> tuple[int, list[NodeDigest]]:
+        """Return the state hashes that one node has collected for a digest.
+
+        Args:
+            index: The log index that `digest` returned. 0 means the latest digest.
+            endpoint: The node to query, as `host:port`. Defaults to any node.
+
+        Returns:
+            The index, and one entry for each node that has reported its hash.
+        """
+        return self._send(operation.digest_reports(index), None, endpoint)
+
+    def members(self) -> list[MemberStatus]:
+        """List the members of the cluster, as reported by the leader.
+
+        If the leader does not respond, another node reports its own view, in which the `match_index` of the other
+        members is None.
+        """
+        return self._send(build_request(MembersOp(), lambda result: list(result.members)))
+
+    def member_history(self) -> list[MemberChangeRecord]:
+        """List recent membership changes, oldest first, with the time, action, node and reason of each."""
+        return self._send(operation.member_history())
+
+    # ---------------------------------------------------------------- membership changes
+
+    def add_member(
+        self,
+        address: str,
+        *,
+        learner: bool = False,
+        replace: NodeName | None = None,
+        timeout_ms: int | None = None,
+        progress: Progress | None = None,
+    ) -> MemberChangeProgress:
+        """Add a node to the cluster, and wait until it has caught up and the change is complete.
+
+        Args:
+            address: Raft address of the new node, as `host:port`.
+            learner: Add the node as a learner instead of a voter.
+            replace: Raft address or node ID of a member that the new node replaces.
+            timeout_ms: How long to wait for the change, in milliseconds. Defaults to the client's timeout.
+            progress: Called repeatedly during the wait with a dict: `waiting` describes the current step, and `entries`
+                and `bytes` give the node's remaining lag, or are None.
+
+        Returns:
+            A dict with the member's `node_id` and `raft_addr`.
+
+        Raises:
+            Rejected: The call has changed nothing.
+            Uncertain: The change did not complete in time, or was rejected after it may have started. The cluster may
+                still complete it: call the method again to keep waiting.
+        """
+        op = operation.member_change_op("add", address, learner=learner, replace=replace)
+        return self._change_members(op, timeout_ms, progress)
+
+    def promote_member(
+        self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
+    ) -> MemberChangeProgress:
+        """Promote a learner, given by its Raft address or node ID, to a voter.
+
+        `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
+        """
+        return self._change_members(operation.member_change_op("promote", node), timeout_ms, progress)
+
+    def demote_member(
+        self,
+        node: NodeName,
+        force: bool = False,
+        *,
+        timeout_ms: int | None = None,
+        progress: Progress | None = None,
+    ) -> MemberChangeProgress:
+        """Demote a voter, given by its Raft address or node ID, to a learner.
+
+        With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
+        result and the errors are as in `add_member`.
+        """
+        return self._change_members(operation.member_change_op("demote", node, force=force), timeout_ms, progress)
+
+    def remove_member(
+        self,
+        node: NodeName,
+        force: bool = False,
+        *,
+        timeout_ms: int | None = None,
+        progress: Progress | None = None,
+    ) -> MemberChangeProgress:
+        """Permanently remove a member, given by its Raft address or node ID.
+
+        With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
+        result and the errors are as in `add_member`.
+        """
+        return self._change_members(operation.member_change_op("remove", node, force=force), timeout_ms, progress)
+
+    def transfer_leadership(
+        self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
+    ) -> MemberChangeProgress:
+        """Transfer leadership to a voter, given by its Raft address or node ID.
+
+        Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
+        `add_member`.
+        """
+        return self._change_members(operation.member_change_op("transfer", node), timeout_ms, progress)
+
+    def _change_members(
+        self, op: ChangeMembersOp, timeout_ms: int | None, progress: Progress | None
+    ) -> MemberChangeProgress:
+        timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
+        deadline = now_ms() + timeout_ms
+        request = operation.change_members(op)
+        call = self._call(request, None, None, min(timeout_ms, self._timeout_ms))
+        assert call.result is not None
+        response = request.decode(call.result)
+        change_may_have_started = call.has_unanswered_attempt
+        while not response["done"]:
+            change_may_have_started |= response["node_id"] != 0
+            if progress is not None:
+                progress(response)
+            sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
+            remaining_ms = round(deadline - now_ms())
+            if remaining_ms <= 0:
+                raise operation.member_change_timeout_error(response, timeout_ms)
+            op = operation.next_member_change_op(op, response)
+            request = operation.change_members(op)
+            try:
+                call = self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
+            except (*RETRYABLE_ERRORS, NoConnection, ClusterIdMismatch) as error:
+                # The leader may change during the wait. A node that has started to join continues with the next leader.
+                change_may_have_started |= isinstance(error, Uncertain)
+            except Rejected as error:
+                if not change_may_have_started:
+                    raise
+                raise uncertain_member_change_error(error) from None
+            else:
+                assert call.result is not None
+                response = request.decode(call.result)
+                change_may_have_started |= call.has_unanswered_attempt
+        return response
+
+    # ---------------------------------------------------------------- users
+
+    def users(self, name: str = "") -> dict[str, dict[str, Any]]:
+        """Return all users, or only the user `name`.
+
+        Admins can list all users, and any user can query itself by name. Other callers need read permission on the user
+        records, which exist only for users with access keys or paths.
+
+        Returns:
+            A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
+            `roles`, `has_password` and `snapshot` are present only for users that have them.
+        """
+        status = self.status()
+        if operation.supports_roles(status):
+            with suppress(PermissionDenied):
+                return self._send(operation.user_list(name))
+        prefix = operation.user_records_prefix(status)
+        records = self._list_records(RangeOp(prefix=prefix), None)
+        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
+        return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
+
+    def create_user(self, name: str, password: str | bytes | None = None) -> None:
+        """Create a user without permissions.
+
+        Args:
+            name: The user name. Unlike `set_user`, this method accepts any name.
+            password: A password for the etcd port, 1 to 72 bytes long. The client sends only its hash.
+
+        Raises:
+            InvalidArgument: The user already exists.
+        """
+        self._send(run_in_thread(operation.password_request, UserCreateOp, name, password))
+
+    def set_password(self, name: str, password: str | bytes) -> None:
+        """Set a user's password (1 to 72 bytes), and invalidate the user's tokens.
+
+        Raises:
+            InvalidArgument: The user does not exist.
+        """
+        self._send(run_in_thread(operation.password_request, UserPasswordOp, name, password or b""))
+
+    def remove_password(self, name: str) -> None:
+        """Remove a user's password, and invalidate the user's tokens.
+
+        Raises:
+            InvalidArgument: The user does not exist.
+        """
+        self._send(operation.password_request(UserPasswordOp, name, None))
+
+    def grant_role(self, name: str, role: str) -> None:
+        """Grant a role to the user `name`. The role `root` makes the user an admin.
+
+        Raises:
+            InvalidArgument: The user or the role does not exist.
+        """
+        self._send(build_request_without_result(UserGrantRoleOp(name=name, role=role)))
+
+    def revoke_role(self, name: str, role: str) -> None:
+        """Revoke a role from the user `name`.
+
+        Raises:
+            InvalidArgument: The user does not have the role.
+        """
+        self._send(build_request_without_result(UserRevokeRoleOp(name=name, role=role)))
+
+    def set_user(
+        self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False, snapshot: bool = False
+    ) -> int:
+        """Create a user, or replace the paths and flags of an existing user, who keeps its access keys.
+
+        The path `/a` matches that key and all keys under `/a/`, `/a*` matches all keys that start with `/a`, and `*`
+        matches all keys.
+
+        Args:
+            name: The user name.
+            read: A path, or a sequence of paths, that the user may read.
+            write: A path, or a sequence of paths, that the user may read and write.
+            admin: Make the user an admin.
+            snapshot: Allow the user to save snapshots, which contain all keys, values and password hashes. Needs
+                feature level 4.
+
+        Returns:
+            The revision of the change.
+        """
+        return self._send(operation.user_set(name, read, write, admin, snapshot))
+
+    def remove_user(self, name: str) -> int:
+        """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""
+        return self._send(build_request(UserRemoveOp(name=name), lambda result: result.removed_count))
+
+    def add_user_key(self, name: str, holder: str, public_key: str) -> int:
+        """Register an access key for a user, and return the revision of the change.
+
+        Args:
+            name: The user name.
+            holder: Name of the key owner, which identifies this access key among those of the user.
+            public_key: The public half of the access key, in Z85 encoding.
+        """
+        op = UserKeyAddOp(name=name, holder=holder, key=public_key)
+        return self._send(build_request(op, lambda result: result.mod_revision))
+
+    def remove_user_key(self, name: str, holder: str) -> int:
+        """Revoke the user's access key whose owner is `holder`. Return the number of removed access keys (0 or 1)."""
+        op = UserKeyRemoveOp(name=name, holder=holder)
+        return self._send(build_request(op, lambda result: result.removed_count))
+
+    # ---------------------------------------------------------------- roles
+
+    def roles(self, role: str = "") -> dict[str, list[dict[str, Any]]]:
+        """Return all roles, or only the given role. Admins can list all roles, and any user can query its own by name.
+
+        Returns:
+            The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
+            `grant_permission` accepts.
+        """
+        return self._send(operation.role_list(role)) if operation.supports_roles(self.status()) else {}
+
+    def add_role(self, role: str) -> None:
+        """Create a role without permissions.
+
+        Raises:
+            InvalidArgument: The role already exists.
+        """
+        self._send(build_request_without_result(RoleAddOp(role=role)))
+
+    def remove_role(self, role: str) -> None:
+        """Remove a role, and revoke it from all users.
+
+        Raises:
+            InvalidArgument: The role does not exist.
+        """
+        self._send(build_request_without_result(RoleRemoveOp(role=role)))
+
+    def grant_permission(
+        self,
+        role: str,
+        access: str,
+        key: str | bytes,
+        end: str | bytes | None = None,
+        *,
+        prefix: bool = False,
+    ) -> None:
+        """Grant a role access to a key, prefix or range, replacing any permission it has for exactly the same keys.
+
+        Args:
+            role: The role name.
+            access: `"read"`, `"write"` or `"readwrite"`. As in etcd, `"write"` does not include read access.
+            key: The key, the prefix, or the first key of the range.
+            end: End of the range, exclusive. A single zero byte means no upper bound.
+            prefix: Treat `key` as a prefix. Mutually exclusive with `end`.
+
+        Raises:
+            InvalidArgument: The role does not exist, or the range is empty.
+        """
+        key, range_end = operation.permission_range(key, end, prefix)
+        self._send(build_request_without_result(RoleGrantOp(role=role, key=key, range_end=range_end, access=access)))
+
+    def revoke_permission(
+        self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
+    ) -> None:
+        """Revoke a permission from a role. `key`, `end` and `prefix` are as in `grant_permission`.
+
+        Raises:
+            InvalidArgument: The role has no permission for exactly these keys.
+        """
+        key, range_end = operation.permission_range(key, end, prefix)
+        self._send(build_request_without_result(RoleRevokeOp(role=role, key=key, range_end=range_end)))
+
+    # ---------------------------------------------------------------- quota
+
+    def quota(self, *, consistency: Consistency = None) -> QuotaStatus:
+        """Return the store's quota and its current size. `consistency` defaults to the client's level."""
+        return self._send(operation.quota(), consistency)
+
+    def set_quota(self, quota_bytes: int) -> QuotaStatus:
+        """Change the quota on all nodes. Needs feature level 4.
+
+        A quota below the current size discards nothing. Writes that need space then fail with `NoSpace`, while reads
+        and deletes continue.
+
+        Args:
+            quota_bytes: The new quota, from 1 MiB to 8 GiB.
+
+        Returns:
+            The new and the previous quota, and the size of the store at the change.
+
+        Raises:
+            InvalidArgument: The quota is out of range.
+        """
+        return self._send(operation.set_quota(quota_bytes))
+
+    # ---------------------------------------------------------------- copies of user records
+
+    def disable_user_copies(self) -> int:
+        """Stop copying user records to `/users/`, and delete the existing copies. Needs feature level 4.
+
+        Other keys under `/users/` are not changed. Only clients of release 0.1.0 read the copies, to list the users.
+
+        Returns:
+            The number of deleted copies.
+        """
+        return self._send(build_request(UserCopiesOp(enabled=False), lambda result: result.changed_count))
+
+    def enable_user_copies(self) -> int:
+        """Copy user records to `/users/` again, except where such a key already exists. Needs feature level 4.
+
+        Returns:
+            The number of created copies.
+        """
+        return self._send(build_request(UserCopiesOp(enabled=True), lambda result: result.changed_count))
+
+    # ---------------------------------------------------------------- authentication
+
+    def enable_auth(self) -> None:
+        """Enable authentication on the etcd port, which then requires a password or a client certificate.
+
+        Waits until every member has confirmed a feature level that supports authentication.
+
+        Raises:
+            InvalidArgument: The user `root` does not have the role `root`, or a node without a cluster key is reachable
+                from other hosts.
+            Timeout: A member has not confirmed the level. The message names the member.
+        """
+        self._send(build_request_without_result(AuthEnableOp()))
+
+    def disable_auth(self) -> None:
+        """Disable authentication on the etcd port.
+
+        A cluster with a cluster key still requires credentials from clients on other hosts.
+        """
+        self._send(build_request_without_result(AuthDisableOp()))
+
+    def auth_status(self) -> dict[str, Any]:
+        """Return the authentication status of the etcd port. Requires a quorum.
+
+        Returns:
+            A dict with `enabled`, and with `revision`, which counts changes to passwords and roles.
+        """
+        # A node reports its own state. The read makes it catch up, and the store stays with a node that has responded.
+        self._send(operation.empty_read(), LINEARIZABLE)
+        status = self.status()
+        return {"enabled": status.get("auth_enabled", False), "revision": status.get("auth_revision", 1)}
+
+
+def _report_write_results(
+    results: Iterator[list[Job] | DanubeRaftError],
+    backlog: Backlog,
+    on_result: Callable[[Any, Any], object] | None,
+    on_error: Callable[[Any, DanubeRaftError], object] | None,
+) -> DanubeRaftError | None:
+    """Pass the results to the callbacks. Return the failure that stopped the writes, if any."""
+    for jobs in results:
+        if isinstance(jobs, DanubeRaftError):
+            return jobs
+        for job in jobs:
+            if job.error is None:
+                backlog.success_count += bool(job.result)
+                if on_result is not None:
+                    run_callback(on_result, job.item, job.result)
+            elif on_error is None:
+                backlog.failures[backlog.reported_count] = (job.item, job.error)
+            else:
+                run_callback(on_error, job.item, job.error)
+            backlog.remove_oldest_item()
+    if not backlog.failures:
+        return None
+    _, first_error = backlog.failures[min(backlog.failures)]
+    return first_error
