@@ -49,7 +49,7 @@ class Handler:
 
     def __init__(self) -> None:
         self.outbox: list[tuple[str, Any]] = []
-        """(edge, message) pairs to send, in order. The driver drains the list after every `tick`."""
+        """(edge, message) pairs to send, in order. The event loop drains the list after every `tick`."""
 
     @property
     def ready(self) -> bool:

@@ -4,7 +4,7 @@ Requests that are made in the same event-loop iteration leave in one frame. `mul
 callbacks of the loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the
 queue, and a late reply is dropped.
 
-The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_LinkDriver.poll`).
+The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_LinkPoller.poll`).
 
 The event loop refers to the channel for as long as a connection is open. The channel must not refer to its pool
 (`pool.py`), or an unclosed client would never be garbage-collected.
@@ -56,7 +56,7 @@ async def run_callback(callback: Callable[..., object], *args: Any) -> None:
         await result
 
 
-class _LinkDriver:
+class _LinkPoller:
     """Connects the link to one endpoint with the event loop.
 
     Calls `on_polled` after each poll, and `on_lost` when the link is refused or lost.
@@ -126,7 +126,7 @@ class AsyncChannel:
         """The event loop of the client, or None before its first use."""
         self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
-        self._link_drivers: dict[str, _LinkDriver] = {}
+        self._link_pollers: dict[str, _LinkPoller] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = math.inf
         self._zmq_shutdown_future: asyncio.Future[None] | None = None
@@ -141,17 +141,17 @@ class AsyncChannel:
         if pending_call.queue is None:
             self.set_timer()
         elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
-            self._link_drivers[pending_call.endpoint].flush()
+            self._link_pollers[pending_call.endpoint].flush()
 
     def _ensure_link(self, endpoint: str) -> None:
-        driver = self._link_drivers.get(endpoint)
-        if driver is None:
+        poller = self._link_pollers.get(endpoint)
+        if poller is None:
             assert self.loop is not None
-            driver = _LinkDriver(
+            poller = _LinkPoller(
                 self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost
             )
-            self._link_drivers[endpoint] = driver
-        driver.schedule_poll()
+            self._link_pollers[endpoint] = poller
+        poller.schedule_poll()
 
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
@@ -165,8 +165,8 @@ class AsyncChannel:
 
     def _on_timer(self) -> None:
         now = now_ms()
-        for driver in list(self._link_drivers.values()):
-            driver.poll()
+        for poller in list(self._link_pollers.values()):
+            poller.poll()
         self.multiplexer.expire(now)
         if self._timer is not None:
             self._timer.cancel()
@@ -176,7 +176,7 @@ class AsyncChannel:
     def _on_link_lost(self, link: Link) -> None:
         assert self.loop is not None
         diagnose_handshake = link.prepare_diagnosis()
-        self._link_drivers.pop(link.endpoint).close()
+        self._link_pollers.pop(link.endpoint).close()
         parked_calls = self.multiplexer.park(link.endpoint)
         if diagnose_handshake is None or not parked_calls:
             self.multiplexer.resume(parked_calls)
@@ -200,9 +200,9 @@ class AsyncChannel:
         self.multiplexer.abort("the store is closed")
         if self._timer is not None:
             self._timer.cancel()
-        while self._link_drivers:
-            _, driver = self._link_drivers.popitem()
-            driver.close()
+        while self._link_pollers:
+            _, poller = self._link_pollers.popitem()
+            poller.close()
         if self._zmq_shutdown_future is None:
             self._zmq_shutdown_future = self._terminate_zmq_context()
         return self._zmq_shutdown_future

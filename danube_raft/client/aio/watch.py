@@ -45,7 +45,7 @@ class AsyncWatch:
         self._from_revision = from_revision
         self._connection: WatchConnection | None = None
         self._closed = False
-        self._io_driver = _AsyncWatchDriver()
+        self._runner = _StepRunner()
         self._lock = asyncio.Lock()
         pool.register(self)
 
@@ -106,7 +106,7 @@ class AsyncWatch:
         self._closed = True
         if self._connection is not None:
             self._connection.closed = True
-        self._io_driver.wake()
+        self._runner.wake()
         self._pool.unregister(self)
         # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
@@ -125,9 +125,7 @@ class AsyncWatch:
         async with self._lock:
             try:
                 connection = await self._ensure_connection()
-                return (
-                    result_if_closed if connection is None else await self._io_driver.run(make_io_generator(connection))
-                )
+                return result_if_closed if connection is None else await self._runner.run(make_io_generator(connection))
             finally:
                 if self._closed:
                     self._release_connection()
@@ -153,8 +151,8 @@ def _release_connection(owner: ForkGuard, connection: WatchConnection) -> None:
         connection.release()
 
 
-class _AsyncWatchDriver:
-    """Drives steps and waits in the calling task. After `wake`, it never waits again.
+class _StepRunner:
+    """Runs steps and waits in the calling task. After `wake`, it never waits again.
 
     The descriptors of a link are edge-triggered (`Link.descriptors`), so the link's state is checked immediately before
     each wait, and again after every event.

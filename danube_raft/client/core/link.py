@@ -8,8 +8,8 @@ delivered minutes late.
 Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
 blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
 loop (`aio/watch.py`). A wait may return early, so the generator rechecks its state. It may be abandoned at any yield,
-and a new generator then resumes the work. It may also yield a `HandshakeDiagnosis`, whose result the driver sends
-back.
+and a new generator then resumes the work. It may also yield a `HandshakeDiagnosis`, whose result the I/O thread or
+task sends back.
 
 A revision or listing can have 100,000 keys, and the event loop must keep renewing leases while they are processed.
 Every loop over such keys therefore yields after ITEMS_PER_YIELD items.

@@ -148,9 +148,9 @@ PermitsT = TypeVar("PermitsT", bound=SerialPermits)
 class Pipeline(Generic[PermitsT]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
-    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_waiting_for_permit`, and for
-    a call to complete if `must_wait_for_reply`. A task always ends with `cancel`. A thread needs no cleanup, because
-    its claim ends.
+    The I/O thread or task calls `advance` while `is_running`. In between it waits for a permit if
+    `is_waiting_for_permit`, and for a call to complete if `must_wait_for_reply`. A task always ends with `cancel`. A
+    thread needs no cleanup, because its claim ends.
     """
 
     def __init__(
@@ -224,7 +224,7 @@ class Pipeline(Generic[PermitsT]):
         self._can_start_more_jobs = True
 
     def resume_after_permit_wait(self, multiplexer: Multiplexer, has_permit: bool) -> None:
-        """Continue after `is_waiting_for_permit`: start the next write with the driver's permit, or fail it."""
+        """Continue after `is_waiting_for_permit`: start the next write with the acquired permit, or fail it."""
         job = self._pop_job(self._next_job_queue())
         if has_permit:
             self._start_job(multiplexer, job, now_ms())

@@ -5,8 +5,8 @@ wait are generators of `Steps`. `Watch` drives them from a thread and `AsyncWatc
 identically: if the connection is lost or the node stops responding, the watch resumes on the next endpoint, at the
 first revision that it has not received.
 
-Only one driver may run the steps at a time. Any thread or task may set `closed`, and must then wake the driver, whose
-steps return no further events.
+Only one I/O thread or task may run the steps at a time. Any other may set `closed`, and must then wake the I/O thread
+or task, whose steps return no further events.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""The synchronous leadership handle, which polls its node in a background thread (see `core/leader_view.py`).
+"""The synchronous leadership handle, which polls its node in its own thread (see `core/leader_view.py`).
 
 The thread keeps only a weak reference to the handle while it waits, so an unreferenced handle is garbage-collected. Its
 finalizer then stops the thread, as `close` does. The caller never waits for a lock, because a signal handler may have
 interrupted the thread that holds it.
+
+The handle does not use the event loop of `background.py`, because that loop runs the application's callbacks. A slow
+callback would hide a failover, and a callback could not call `wait`. Under gevent, a second event loop cannot run.
 """
 
 # ruff: noqa: SLF001 -- the polling thread is part of the handle

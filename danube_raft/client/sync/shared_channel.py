@@ -2,6 +2,9 @@
 
 With many requests in flight, sending one frame per request costs more than passing replies between threads. The pool
 (`pool.py`) then routes requests through a single `SharedChannel`, which batches them into common frames.
+
+The channel does not use the event loop of `background.py`, because that loop runs the application's callbacks. A slow
+callback would delay the requests of all threads, and one that waits for such a thread would deadlock.
 """
 
 from __future__ import annotations
@@ -24,33 +27,33 @@ from danube_raft.errors import Uncertain
 class SharedChannel:
     """A channel on which the requests of concurrent threads share frames (the leader/followers pattern).
 
-    One waiting thread is the *driver*: it sends and receives for all threads until its own call completes, and then
+    One waiting thread is the *I/O thread*: it sends and receives for all threads until its own call completes, and then
     wakes a successor, so there is no extra thread to start or stop. The main thread never takes part, because a signal
-    handler could block it while it drives. Neither do greenlets, which can be killed at any wait.
+    handler could block it while it is the I/O thread. Neither do greenlets, which can be killed at any wait.
 
-    Other threads can still be interrupted, with `PyThreadState_SetAsyncExc`. If the driver is interrupted, the next
-    driver fails the requests in flight as Uncertain and reconnects.
+    Other threads can still be interrupted, with `PyThreadState_SetAsyncExc`. If the I/O thread is interrupted, its
+    successor fails the requests in flight as Uncertain and reconnects.
     """
 
     def __init__(self, connector: Connector) -> None:
         self._wake_pipe = WakePipe()
-        """Ends the driver's poll."""
+        """Ends the I/O thread's poll."""
         self._wake_pipe.open()
         self._close_pipe = finalize(self, self._wake_pipe.close)
         self._close_pipe.atexit = False
         self._channel = Channel(connector, self._wake_pipe.read_end)
         self._multiplexer = Multiplexer(self._channel.ensure_link)
         self._needs_reset = False
-        """Set while a thread drives, and still set if an exception has stopped that thread."""
+        """Set while there is an I/O thread, and still set if an exception has stopped that thread."""
         self._is_polling = False
         self._unstarted_calls: deque[PendingCall] = deque()
-        """The calls that the driver has yet to start."""
+        """The calls that the I/O thread has yet to start."""
         self._waiters: dict[PendingCall, queue.SimpleQueue[None]] = {}
         """How to wake the thread of each call that has not completed."""
 
     @property
     def is_caller_the_io_thread(self) -> bool:
-        """Whether a finalizer has interrupted the driver. Its request must use another channel."""
+        """Whether a finalizer has interrupted the I/O thread. Its request must use another channel."""
         return self._channel.lock.is_held_by_caller
 
     def run(self, claim: Claim, call: Call) -> None:
@@ -95,8 +98,8 @@ class SharedChannel:
             if pending_call in self._waiters:
                 self._multiplexer.start(pending_call, now)
             self._unstarted_calls.popleft()
-        # A thread first adds its call and then reads the flag, so either it wakes the driver or the driver sees its
-        # call.
+        # A thread first adds its call and then reads the flag, so either it wakes the I/O thread or the I/O thread sees
+        # its call.
         self._is_polling = True
         if self._channel.exchange(
             self._multiplexer, should_wait=not self._unstarted_calls and own_call in self._waiters
@@ -106,7 +109,7 @@ class SharedChannel:
         self._is_polling = False
 
     def _reset(self) -> None:
-        """Fail the started requests after an exception in the driver, which may have left anything half done."""
+        """Fail the started requests after an exception in the I/O thread, which may have left anything half done."""
         self._multiplexer = Multiplexer(self._channel.ensure_link)
         for pending_call in self._waiters.copy():
             if pending_call.call_id:
@@ -124,7 +127,7 @@ class SharedChannel:
                 is_wakeup_sent = True
             finally:
                 if not is_wakeup_sent:
-                    # An interrupt has kept this thread from waking the driver, so the next thread must do it.
+                    # An interrupt has kept this thread from waking the I/O thread, so the next thread must do it.
                     self._is_polling = True
 
     def _on_call_done(self, pending_call: PendingCall) -> None:

@@ -3,7 +3,7 @@
     clients ── gRPC or JSON ──► `danube_raft/grpc/` ──► services ── ZeroMQ ──► kv-server
 
     proto/, messages.py   the API definition, and the message classes built from it
-    service.py    the service abstraction and its driver
+    service.py    the service abstraction, and the execution of its procedures
     kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     auth/         the Auth service, logins, and the credentials of each request
     queue_scan.py     finds a waiter in a lock queue that is too long for the node's index

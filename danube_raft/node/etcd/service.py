@@ -1,4 +1,4 @@
-"""Services, and the driver that runs them.
+"""Services, and the `Execution` that runs their procedures.
 
 A service returns a *procedure*: a generator that yields requests to the node, receives their replies, and returns the
 response for its client.

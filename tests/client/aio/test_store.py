@@ -60,7 +60,7 @@ def has_no_request_state(store):
 async def wait_for_disconnect(store):
     """Wait until the store has detected the loss of its connection."""
     deadline = time.monotonic() + LIMIT_S
-    while store._pool.channel._link_drivers:
+    while store._pool.channel._link_pollers:
         assert time.monotonic() < deadline
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(time.monotonic))])
 

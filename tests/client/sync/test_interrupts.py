@@ -358,7 +358,7 @@ def shared_client(node, monkeypatch):
 
 
 def test_shared_channel_survives_interrupts_of_any_thread(node, shared_client, interrupts, threads):
-    """The interrupted thread is the driver or a follower, depending on the other writers."""
+    """The interrupted thread is the I/O thread or a follower, depending on the other writers."""
     is_done = threading.Event()
 
     def write(name):

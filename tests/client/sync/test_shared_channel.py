@@ -21,7 +21,7 @@ def always_shared(monkeypatch):
 
 @pytest.fixture
 def disabled_timeouts(short_attempt_timeout, monkeypatch):
-    """No retry and no timer wakes the driver."""
+    """No retry and no timer wakes the I/O thread."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 60_000)
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_TIMEOUT_MS", 60_000)
 
@@ -51,12 +51,12 @@ def test_threads_share_connection_and_get_own_results(node):
 
 def test_new_request_wakes_io_thread_and_error_reaches_only_its_caller(node, threads, disabled_timeouts):
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
-        driver = start_held_put(node, store, threads, "/a")
+        io_thread_put = start_held_put(node, store, threads, "/a")
         node.script.append(reject_with(errors.LeaseNotFound("gone")))
         assert type(threads.submit(store.put, "/b", 1).exception(TIMEOUT_S)) is errors.LeaseNotFound
         assert threads.submit(store.put, "/b", 1).result(TIMEOUT_S).version == 1
         node.release()
-        assert driver.result(TIMEOUT_S).version == 1
+        assert io_thread_put.result(TIMEOUT_S).version == 1
 
 
 def test_waiting_thread_takes_over_io_after_io_thread_returns(node, threads, disabled_timeouts):
@@ -94,11 +94,11 @@ def test_exception_in_io_thread_makes_other_requests_uncertain(node, threads, di
         raise SystemExit
 
     with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
-        driver, follower = (start_held_put(node, store, threads, key) for key in ("/a", "/b"))
+        io_thread_put, follower = (start_held_put(node, store, threads, key) for key in ("/a", "/b"))
         with monkeypatch.context() as patch:
             patch.setattr(Multiplexer, "_deliver_replies", raise_system_exit)
             node.release()
-            assert type(driver.exception(TIMEOUT_S)) is SystemExit
+            assert type(io_thread_put.exception(TIMEOUT_S)) is SystemExit
         assert type(follower.exception(TIMEOUT_S)) is errors.Uncertain
         assert threads.submit(store.put, "/a", 2).result(TIMEOUT_S).version == 2
     assert node.requests[-1][wire.LOW_WATER] == 3
