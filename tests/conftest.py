@@ -3,9 +3,12 @@
 import asyncio
 import gc
 import inspect
+import itertools
 import os
 import signal
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from ports import WORKER_PORTS
@@ -31,6 +34,8 @@ pytest_plugin.FIRST_PORT, pytest_plugin.LAST_PORT = WORKER_PORTS.start, WORKER_P
 
 
 COROUTINE_TIMEOUT_S = 180
+PROCESS_TESTS = Path(__file__).parent / "process"
+REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -60,8 +65,24 @@ def threads():
     threads.shutdown(wait=False)
 
 
+def _starts_real_nodes(item):
+    """Whether the test or one of its fixtures uses a real-node fixture or harness."""
+    definitions = itertools.chain.from_iterable(item._fixtureinfo.name2fixturedefs.values())
+    functions = [item.function, *(definition.func for definition in definitions)]
+    used_names = itertools.chain(item.fixturenames, *(function.__code__.co_names for function in functions))
+    return item.path.is_relative_to(PROCESS_TESTS) or not REAL_NODE_NAMES.isdisjoint(used_names)
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Run the tests of real nodes first. They mostly wait, so one pytest-xdist worker runs them while the others use
-    the CPU. Files run in reverse order, because the last files have the longest tests.
+    """Mark the tests of real nodes, and run the files with the longest tests first, so that all workers of pytest-xdist
+    finish at about the same time.
     """
-    items.sort(key=lambda item: (item.get_closest_marker("process") is not None, item.path), reverse=True)
+    ranks = Counter()
+    for item in items:
+        if _starts_real_nodes(item):
+            item.add_marker("process")
+        rank = 2 * bool(item.get_closest_marker("process")) + bool(item.get_closest_marker("slow"))
+        ranks[item.path] = max(ranks[item.path], rank)
+    # Within a rank, the last files have the longest tests.
+    items.sort(key=lambda item: (ranks[item.path], item.path), reverse=True)

@@ -29,6 +29,7 @@ def run(*command, ci, **options):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ci", "reason", "summary"),
     [

@@ -57,6 +57,7 @@ def unused_address():
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
+@pytest.mark.slow
 @run_in_subprocess
 def test_link_opened_under_signals_reports_refused_connection(unused_address):
     keyring = Keyring(key_file="")
@@ -81,6 +82,7 @@ def test_disconnect_is_retried_after_signal_but_not_after_error(unused_address):
             retry_on_eintr(dealer.disconnect, url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["client", "node"])
 @run_in_subprocess
 def test_context_closed_under_signals_leaks_nothing(owner):

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PLUGIN = Path(__file__).parent / "support" / "mypy_keys.py"
 
 SOURCE = """
@@ -25,6 +27,7 @@ def read(report: Report, plain: dict[str, int], name: str) -> None:
 """
 
 
+@pytest.mark.slow
 def test_mypy_plugin_rejects_undeclared_typeddict_key(tmp_path):
     (tmp_path / "sample.py").write_text(SOURCE)
     (tmp_path / "mypy.ini").write_text(f"[mypy]\nstrict = true\nplugins = {PLUGIN}\n")

@@ -45,6 +45,7 @@ def test_node_fixture_starts_quickly():
 """The time limit allows for a busy machine. An idle machine takes 40 ms."""
 
 
+@pytest.mark.slow
 def test_store_fixture_needs_no_setup_and_isolates_each_test(tmp_path):
     """As in an application's project, nothing is imported or configured, and the environment is for another node."""
     (tmp_path / "test_program.py").write_text(USER_TEST_FILE)

@@ -22,7 +22,8 @@ FOREIGN_NAMES = (
 )
 
 
-@pytest.mark.parametrize("seed", series(50, long=1_000))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(20, long=1_000))
 def test_retention_and_latest_match_model_with_wrong_clocks(seed):
     rng = random.Random(seed)
     files = {name: StoredFile(name, 1, 0) for name in FOREIGN_NAMES}

@@ -59,6 +59,7 @@ def encrypt_file(path, recipients_file):
         return b"".join(encrypt(file, read_recipients(Path(recipients_file))))
 
 
+@pytest.mark.slow
 def test_every_command_reads_encrypted_backup_from_s3(s3, run, endpoints, key_files, tmp_path):
     url, identity = f"s3://{BUCKET}/commands", ("--identity", key_files[1])
     saved = json.loads(run("snapshot", "save", url, "--recipients-file", key_files[0], *endpoints, "-o", "json"))
@@ -160,6 +161,7 @@ def run_for_stderr(capfd, *arguments):
     return capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_prefix_without_backup_names_what_exists(s3, run, capfd):
     url, name = f"s3://{BUCKET}/hints", backup_name(1, 0)
     for key in ("manual/before.snap", f"dr/{name}"):
@@ -203,6 +205,7 @@ def test_plaintext_in_encrypted_series_prints_warnings(s3, capfd, endpoints, key
         assert "is not encrypted, although" in run_for_stderr(capfd, *save)
 
 
+@pytest.mark.slow
 def test_checksum_without_identity_matches_guide_download(s3, run, key_files, tmp_path):
     name, data = backup_name(1, 0, is_encrypted=True), encrypt_file(save_snapshot(tmp_path), key_files[0])
     s3.client().put(f"download/{name}", data)

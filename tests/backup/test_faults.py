@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 from ports import free_ports
 from s3_mock import BUCKET, FAULTS, error_response, flip_first_byte
+from seeds import series
 
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name
@@ -76,7 +77,8 @@ def run_model(rng, location, read_files, step_count):
     assert outcomes == {"stored", "failed"}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series([0, 3], long=20))
 def test_backups_match_model_under_random_s3_faults(mock_s3, seed):
     rng, fault_rng = random.Random(seed), random.Random(-seed - 1)
     mock_s3.objects |= FOREIGN_OBJECTS
@@ -86,7 +88,7 @@ def test_backups_match_model_under_random_s3_faults(mock_s3, seed):
     run_model(rng, S3Prefix(URL), lambda: {key[2:]: data for key, data in mock_s3.objects.items()}, 25)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", series(2, long=20))
 def test_backups_match_model_under_random_disk_faults(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     for name in ("notes\n", "danube-raft-\udcff", backup_name(8, 0)):
@@ -123,6 +125,7 @@ def test_backups_match_model_under_random_disk_faults(tmp_path, monkeypatch, see
         run_model(rng, open_location(str(tmp_path)), read_files, 40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("previous", [{}, {f"p/{NAME}": b"old"}], ids=["create", "replace"])
 def test_failed_completion_leaves_the_bucket_unchanged(mock_s3, fault, previous):
@@ -179,6 +182,7 @@ def test_backups_need_no_copy_bulk_delete_or_checksum_setting(mock_s3, checksums
     assert not operations & {"copy", "bulk_delete"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [3, 64, 150, 1_000])
 def test_upload_restarts_if_parts_with_checksums_are_rejected(mock_s3, size_bytes):
     mock_s3.checksums, data = "unsupported_in_parts", random.Random(0).randbytes(size_bytes)

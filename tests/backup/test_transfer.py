@@ -43,6 +43,7 @@ def list_names(location):
     return sorted(file.name for file in location.list_files())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_previous", [False, True])
 def test_stored_backup_has_final_name_and_same_content(location, has_previous):
     if has_previous:
@@ -108,6 +109,7 @@ def test_interrupted_multipart_upload_is_aborted(s3):
     assert s3.names("interrupted") == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_no_retries")
 def test_server_killed_during_upload_leaves_no_object(s3):
     def chunks_with_kill():
@@ -124,6 +126,7 @@ def test_server_killed_during_upload_leaves_no_object(s3):
     assert s3.names("killed") == [NAME]
 
 
+@pytest.mark.slow
 def test_listing_has_all_pages_and_only_its_own_prefix(s3):
     names, client = [backup_name(7, number) for number in range(1_005)], s3.client()
     keys = [f"pages/{name}" for name in names] + [f"{prefix}/{NAME}" for prefix in ("pages/below", "pages2")]

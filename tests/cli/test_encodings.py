@@ -31,6 +31,7 @@ def run_process(node, settings, *arguments):
     return result.stdout, result.stderr, result.returncode
 
 
+@pytest.mark.slow
 def test_piped_output_is_utf_8_in_every_locale(node):
     output = f'"{TEXT}"\n'.encode()
     assert run_process(node, ASCII_LOCALE, "put", "/é", TEXT) == (b"OK\n", b"", 0)

@@ -310,6 +310,7 @@ def test_seed_nodes_flag_replaces_environment_list(run, monkeypatch, started_con
     assert "seed_nodes lists 'a:1' more than once" in result.err
 
 
+@pytest.mark.slow
 def test_pipe_closed_by_reader_exits_with_code_0(node, spawn_cli):
     for number in range(3):
         node.records[f"/t/{number}"] = (f"/t/{number}", b"1" * 100_000, 1, 1, 1, 0, 0)
@@ -320,6 +321,7 @@ def test_pipe_closed_by_reader_exits_with_code_0(node, spawn_cli):
         assert (process.stderr.read(), process.wait(30)) == ("", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["node", "--help"]])
 def test_help_written_to_closed_pipe_exits_with_code_0(arguments):
     reader, writer = os.pipe()
@@ -330,6 +332,7 @@ def test_help_written_to_closed_pipe_exits_with_code_0(arguments):
     assert (result.stderr, result.returncode) == (b"", 0)
 
 
+@pytest.mark.slow
 def test_closed_or_full_stdout_prints_one_line_error(node):
     node.records["/k"] = ("/k", b"1", 1, 1, 1, 0, 0)
     command = f"{sys.executable} -m danube_raft_cli get /k --endpoints {node.endpoint}"
@@ -340,6 +343,7 @@ def test_closed_or_full_stdout_prints_one_line_error(node):
     assert run_command("bash", "-c", f"{command} >&- 2>&-").returncode == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "op"), [(["get", "/k"], "get"), (["put", "/k", "1"], "put"), (["node", "status"], "status")]
 )

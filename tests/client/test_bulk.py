@@ -99,6 +99,7 @@ def test_bulk_window_grows_only_while_responses_are_fast(open_store, node, monke
     assert 1 + max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == (32 if slow_ms else 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_put_many_retries_apply_once_and_last_put_wins(store, node, seed):
     rng = random.Random(seed)

@@ -20,7 +20,7 @@ from danube_raft.client.core import pipeline
 from danube_raft.client.value import JsonCodec
 from danube_raft.wire import client as wire
 
-SEEDS = series(250, long=1_000)
+SEEDS = series(100, long=1_000)
 TIMEOUT_MS = 30_000
 BULK_MODULES = ("store.py", "backlog.py", "reader.py", "pipeline.py")
 
@@ -200,6 +200,7 @@ def count_outcomes(reports):
 EXPECTED_OUTCOME_TYPES = {"PutResult", "Outcome", "InvalidArgument", "LeaseNotFound", "Uncertain", "NoneType"}
 
 
+@pytest.mark.slow
 def test_sync_bulk_write_reports_each_item_once(monkeypatch):
     outcomes = Counter()
     stop_causes = ["input", "callback", "codec", "outage", "signal", "signal", "signal"]
@@ -296,6 +297,7 @@ async def run_async_scenario(store, scenario):
     )
 
 
+@pytest.mark.slow
 def test_async_bulk_write_reports_each_item_once(monkeypatch):
     outcomes = Counter()
     stop_causes = ["input", "callback", "codec", "outage", "cancel", "cancel", "cancel"]

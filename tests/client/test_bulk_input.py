@@ -306,6 +306,7 @@ async def read_async(store: AsyncMetadataStore) -> None:
 """
 
 
+@pytest.mark.slow
 def test_mypy_accepts_closing_generators_returned_by_public_api(tmp_path):
     script = tmp_path / "program.py"
     script.write_text(TYPED_SCRIPT)

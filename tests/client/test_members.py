@@ -55,6 +55,7 @@ def test_member_change_timeout_raises_uncertain_naming_what_it_waited_for(store,
         store.add_member("h:1", timeout_ms=800)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [errors.Overloaded, errors.Timeout, errors.NotLeader])
 def test_transient_poll_error_does_not_hide_what_change_waited_for(store, node, error):
     """The last poll may have so little time that the client itself raises Overloaded."""

@@ -257,6 +257,7 @@ def _tombstone(key, revision):
     return Record(key, None, 0, revision, 0, 0, 0, RAW)
 
 
+@pytest.mark.slow
 @examples(100, long=1_000)
 @given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
 def test_mirror_contents_match_dict_model(steps):

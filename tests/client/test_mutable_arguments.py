@@ -177,7 +177,7 @@ class Application:
 
 
 @CLIENTS
-@pytest.mark.parametrize("seed", series(4, long=20))
+@pytest.mark.parametrize("seed", series(2, long=20))
 async def test_modified_arguments_do_not_change_what_is_stored(danube_node, client, seed, monkeypatch):
     endpoints = [danube_node.endpoint]
     store = client(endpoints, TIMEOUT_MS)

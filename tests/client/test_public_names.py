@@ -50,6 +50,7 @@ def test_unknown_package_attribute_raises_attribute_error():
         danube_raft.nothing_like_it  # noqa: B018 -- the access is the test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "heavy_modules"),
     [

@@ -118,6 +118,7 @@ def count_lines_of_handovers(method, waiter_count):
     return line_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", JOIN_METHODS)
 def test_handover_costs_the_same_with_1000_waiters_as_with_10(method):
     """The lines of the port's procedures and of all three nodes count."""
@@ -138,6 +139,7 @@ def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
     assert 100 < count_lines_per_waiter(300) < 1.2 * count_lines_per_waiter(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("max_indexed_keys", [20, 1_000])
 def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed, max_indexed_keys, monkeypatch):
@@ -199,6 +201,7 @@ def test_waiters_keep_their_order_across_failover():
     assert contenders.errors == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", JOIN_METHODS)
 @pytest.mark.parametrize("partitioned_node_id", [1, 2, 3])
 def test_waiters_keep_their_order_across_long_partition(method, partitioned_node_id):
@@ -259,6 +262,7 @@ def write(node, operation):
     assert send_directly(node)(NodeRequest(operation))[REPLY_STATUS] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_scan_equals_index_on_random_queue(seed, monkeypatch):
     """Keys that are created in one transaction tie on their create revision. Some keys are not UTF-8."""

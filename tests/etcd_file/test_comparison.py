@@ -126,6 +126,7 @@ def test_intact_members_agree_despite_lag_and_compactions(compare):
         assert compare(*generate_databases(random.Random(seed))) == "", seed
 
 
+@pytest.mark.slow
 def test_every_difference_that_clients_can_see_is_reported(compare):
     named_count = 0
     for seed in SEEDS:

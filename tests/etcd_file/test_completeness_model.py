@@ -3,13 +3,15 @@
 from collections import Counter
 from itertools import combinations
 
+import pytest
 from etcd_raft_model import MEMBER_IDS, ClusterModel, State
 from seeds import series
 
 from danube_raft.etcd_file.completeness import decide_completeness
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir
 
-SEEDS = series(15, long=500)
+SEEDS = series([*range(15), 36], long=500)
+"""Seed 36 is the first whose decision depends on a membership change that is in flight."""
 KILLS_PER_SEED = 8
 STEPS_BETWEEN_KILLS = 30
 
@@ -27,6 +29,7 @@ def assert_complete_databases_hold_committed_state(model, decision, seed):
     assert members == {member_id: member_id in truth.learners for member_id in truth.members}, f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_complete_database_holds_every_committed_write(tmp_path):
     """Every subset of the members reports, because the others may be unreachable or have lost their directory."""
     outcomes = Counter()
@@ -46,6 +49,7 @@ def test_complete_database_holds_every_committed_write(tmp_path):
     assert min(outcomes[True], outcomes[False]) > 5 * len(SEEDS)
 
 
+@pytest.mark.slow
 def test_clean_stop_is_accepted_after_any_history(tmp_path):
     stop_count = 0
     for seed in SEEDS:

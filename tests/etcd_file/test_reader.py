@@ -225,6 +225,7 @@ def test_snapshot_truncation_and_bit_flips_are_detected(tmp_path):
             load_native_or_etcd_snapshot(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["etcd", "danube-raft"])
 def test_fuzzed_database_is_rejected_or_consistent(tmp_path, monkeypatch, origin):
     path = extract_real_file(tmp_path, "3.4.23.db")

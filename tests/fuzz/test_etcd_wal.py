@@ -124,6 +124,7 @@ DAMAGES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_corrupt_wal_is_rejected_or_read_correctly(tmp_path, damage):
     is_rejected = Counter()
@@ -138,6 +139,7 @@ def test_corrupt_wal_is_rejected_or_read_correctly(tmp_path, damage):
     assert is_rejected[damage is not tear_tail] > len(SEEDS)
 
 
+@pytest.mark.slow
 def test_arbitrary_record_with_valid_crc_raises_only_corrupt(tmp_path):
     is_rejected = Counter()
     for seed in SEEDS:
@@ -153,6 +155,7 @@ def test_arbitrary_record_with_valid_crc_raises_only_corrupt(tmp_path):
     assert min(is_rejected[True], is_rejected[False]) > len(SEEDS)
 
 
+@pytest.mark.slow
 def test_corrupt_raft_snapshot_never_changes_the_members(tmp_path):
     """The inspection falls back to an older snapshot, and derives the members from the entries after it."""
     is_rejected = Counter()

@@ -8,6 +8,7 @@ import time
 
 import pytest
 from kv_driver import dump
+from seeds import series
 from stepped_node import CLUSTER_ID, NODE_ID, SteppedNode
 
 from danube_raft.kv.machine import Machine
@@ -120,7 +121,8 @@ def _deliver_input(node, fuzz_input, connection):
     node.queue_peer_message(FromPeer((connection,), header, message))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(1, long=12))
 def test_fuzzed_node_keeps_serving_and_stays_deterministic(seed):
     target = FuzzTarget(seed, set(KINDS) - {"many", "posing", "handshake", *ETCD_KINDS})
     for number in range(0, INPUT_COUNT, INPUTS_PER_ITERATION):

@@ -5,6 +5,7 @@ import re
 
 import pytest
 from kv_driver import Driver
+from seeds import series
 
 from danube_raft.kv import lock_index
 from danube_raft.kv.lock_index import LockIndex
@@ -36,7 +37,8 @@ def change_store(store, rng):
         store.execute("compact", store.machine.revision)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(6, long=60))
 def test_indexed_queue_equals_sorted_read(monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(lock_index, "MAX_UNINDEXED_KEYS", rng.choice((0, 3)))

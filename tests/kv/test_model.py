@@ -652,7 +652,7 @@ class MachineVersusModel(RuleBasedStateMachine):
 MachineVersusModel.TestCase.settings = examples(
     150, long=1_000, stateful_step_count=50, suppress_health_check=list(HealthCheck)
 )
-TestMachineMatchesModel = MachineVersusModel.TestCase
+TestMachineMatchesModel = pytest.mark.slow(MachineVersusModel.TestCase)
 
 
 def test_reference_model_stays_below_session_sequence_number_limit():

@@ -6,6 +6,7 @@ import pytest
 from etcd_files import write_snapshot_file
 from kv_driver import Driver, dump, request
 from kv_snapshots import encode_snapshot
+from seeds import series
 
 from danube_raft.errors import InvalidArgument, NoSpace
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
@@ -61,7 +62,8 @@ def test_quota_can_be_changed_during_alarms():
     assert store.execute("quota_set", 2 * MIB)[0] == MIB
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(3, long=40))
 def test_random_quota_changes_lose_no_key_and_no_revision(seed):
     rng, store = random.Random(seed), Driver()
     quota_bytes, values, values_by_revision, rejected_count = 2 << 30, {}, {}, 0

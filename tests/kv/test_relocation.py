@@ -38,6 +38,7 @@ def relocated_store(driver):
     return new_store
 
 
+@pytest.mark.slow
 @examples(30, long=300)
 @given(seed=st.integers(0, 10_000), count=st.integers(0, 200))
 def test_restore_to_new_cluster_preserves_records_leases_and_sessions(seed, count):

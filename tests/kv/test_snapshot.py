@@ -45,6 +45,7 @@ SEEDS = range(20, 32)
 # ---------------------------------------------------------------- the same state, the same bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_repeatedly_restored_machine_equals_original(seed):
     """Compare results, state and bytes every few entries, which would reveal missing sessions, leases or counters."""
@@ -251,6 +252,7 @@ def test_snapshot_keeps_configuration_cluster_time_and_batch_dedup_state():
     assert restored.apply(Entry(3, 4, KIND_BATCH, 99, 5, (9, 2, 6), pack_batch(()))) is None
 
 
+@pytest.mark.slow
 def test_large_snapshot_is_restored_from_any_chunking():
     driver = Driver()
     driver.batch([request("put", f"/k/{number:05}", b"") for number in range(9_000)])

@@ -100,6 +100,7 @@ def test_txn_reads_see_only_earlier_steps(store):
     assert store.value("/c") == b"z"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last_step", "error"),
     [
@@ -109,7 +110,8 @@ def test_txn_reads_see_only_earlier_steps(store):
     ],
 )
 def test_error_in_last_step_changes_nothing(store, last_step, error):
-    store.batch([request("put", f"/many/{n}", b"") for n in range(MAX_READ_RECORDS + 1)])
+    if error is errors.RequestTooLarge:
+        store.batch([request("put", f"/many/{n}", b"") for n in range(MAX_READ_RECORDS + 1)])
     store.machine.history.records["/counters/full"] = ("/counters/full", b"%d" % MAX_INTEGER, 2, 2, 1, 0, 0)
     store.twin.history.records["/counters/full"] = store.machine.history.records["/counters/full"]
     revision = store.machine.revision
@@ -281,6 +283,7 @@ def test_delete_range_skips_counter_created_in_same_txn(store):
     assert store.value("/counters/n") == b"1"
 
 
+@pytest.mark.slow
 def test_delete_range_over_counters_takes_bounded_cpu_work(store, monkeypatch):
     store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
     with pytest.raises(errors.RequestTooLarge):

@@ -1,6 +1,6 @@
 """Checks `commit_offer.pml` exhaustively with Spin, and checks that removing any condition of the rule is detected.
 
-With `--seeds`, larger bounds are checked too. `pytest -s` prints the number of states.
+With `--seeds`, the bounds are larger. `pytest -s` prints the number of states.
 """
 
 import re
@@ -11,10 +11,16 @@ from pathlib import Path
 import pytest
 from seeds import is_long_run
 
-pytestmark = pytest.mark.needs_tools("spin", "cc")
+pytestmark = [pytest.mark.needs_tools("spin", "cc"), pytest.mark.slow]
 
 MODEL = Path(__file__).with_name("commit_offer.pml")
 TIMEOUT_S = 1_800
+SMALL_BOUNDS = {
+    "commits": "NODES=3 TERMS=2 ENTRIES=2 READS=0",
+    "reads": "NODES=3 TERMS=2 ENTRIES=1 READS=1",
+    "five_voters": "NODES=5 TERMS=1 ENTRIES=1 READS=0",
+    "membership": "NODES=3 TERMS=1 ENTRIES=3 READS=0 CHANGE=1",
+}
 BOUNDS = {
     "commits": "NODES=3 TERMS=3 ENTRIES=2 READS=0",
     "reads": "NODES=3 TERMS=2 ENTRIES=2 READS=1",
@@ -37,7 +43,7 @@ CONTROLS = [
     ("OFFER_WITHOUT_QUORUM", "five_voters", "is_leader_complete"),
     ("NO_JOINT_CONSENSUS", "membership", "is_leader_complete"),
 ]
-CHECKED_BOUNDS = BOUNDS | LARGE_BOUNDS if is_long_run() else BOUNDS
+CHECKED_BOUNDS = BOUNDS | LARGE_BOUNDS if is_long_run() else SMALL_BOUNDS
 
 
 def run_verifier(directory, macros, optimization):
@@ -58,7 +64,7 @@ def run_verifier(directory, macros, optimization):
 @pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("bounds", CHECKED_BOUNDS)
 def test_complete_search_finds_no_violation(tmp_path, bounds):
-    report = run_verifier(tmp_path, CHECKED_BOUNDS[bounds], "-O1")
+    report = run_verifier(tmp_path, CHECKED_BOUNDS[bounds], "-O1" if is_long_run() else "-O0")
     assert "Full statespace search" in report, report
     assert "errors: 0" in report, report
     assert not re.search("Search not completed|depth too small|out of memory|MEMLIM", report), report

@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
+from seeds import series
 from stepped_node import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
 
 from danube_raft import errors
@@ -134,7 +135,8 @@ def test_hung_disk_loses_leadership_and_fails_requests():
     assert node.call("get", "/b")[2] is None
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(10, long=150))
 def test_power_losses_lose_no_acknowledged_write(seed):
     """Power fails between any two iterations, and a random part of the unsynced data survives."""
     rng = random.Random(seed)

@@ -25,6 +25,7 @@ def test_gc_freeze_excludes_loaded_state_from_full_collection():
         gc.unfreeze()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generation", [1, 2])
 def test_objects_surviving_gc_are_excluded_from_later_collections(generation):
     """With three million keys, each full collection would pause the process for 0.6 s."""
@@ -41,6 +42,7 @@ def test_objects_surviving_gc_are_excluded_from_later_collections(generation):
         gc.unfreeze()
 
 
+@pytest.mark.slow
 def test_large_allocation_burst_is_excluded_from_garbage_collection():
     """After a transaction that deletes 300,000 keys, a collection would delay other writes by another 0.1 s."""
     threshold = gc.get_threshold()[0]

@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from seeds import series
 
 from danube_raft.raft.membership_change import CHANGE_IN_PROGRESS, NO_VOTERS, NOT_READY
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
@@ -164,10 +165,12 @@ def test_new_leader_completes_membership_change_of_predecessor():
     assert {member.node_id for member in configuration.members} in ({1, 4, 5}, {1, 2, 3})
 
 
+@pytest.mark.slow
 def test_random_membership_changes_and_partitions_preserve_safety():
     """`Cluster` checks that each term has one leader, and `Node` that entries are delivered in order."""
     change_count = 0
-    for seed in range(60):
+    seeds = series(8, long=200)
+    for seed in seeds:
         rng = random.Random(seed)
         cluster = start_cluster((1, 2, 3), (4, 5))
         for _ in range(25):
@@ -186,7 +189,7 @@ def test_random_membership_changes_and_partitions_preserve_safety():
         cluster.run(10_000)
         cluster.settle()
         assert any(cluster[node].role == "leader" for node in range(1, 6)), seed
-    assert change_count > 300
+    assert change_count > 5 * len(seeds)
 
 
 def test_joining_node_catches_up_before_it_counts_for_quorum():

@@ -6,6 +6,7 @@ Node identity is irrelevant, so a configuration is defined by how many nodes are
 from itertools import combinations, product
 
 import pytest
+from seeds import is_long_run
 
 from danube_raft.raft import quorum
 
@@ -34,16 +35,18 @@ def subsets(nodes):
     return [set(subset) for size in range(len(nodes) + 1) for subset in combinations(nodes, size)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
 def test_quorum_value_matches_brute_force(voters, outgoing):
     """The highest value that some quorum has reached. Non-voters do not count, however far ahead they are."""
     nodes = tuple(sorted({*voters, *outgoing}))
-    for values in product(range(len(nodes) + 1), repeat=len(nodes)):
+    value_count = len(nodes) + 1 if is_long_run() else 3
+    for values in product(range(value_count), repeat=len(nodes)):
         value_by_node = dict(zip(nodes, values, strict=True))
         expected = max(
             (
                 value
-                for value in range(len(nodes) + 1)
+                for value in range(value_count)
                 if is_quorum(voters, outgoing, {node for node in nodes if value_by_node[node] >= value})
             ),
             default=0,

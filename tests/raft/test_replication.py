@@ -8,6 +8,7 @@ import random
 from collections import Counter
 
 import pytest
+from seeds import series
 
 from danube_raft.config import Config
 from danube_raft.raft.leader import MAX_SEND_DELAY_MS
@@ -526,13 +527,14 @@ def test_new_leader_continues_cluster_time_of_predecessor():
     assert cluster[2].cluster_time(cluster.now) == started_at + 1_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_new", [True, False], ids=["fresh", "after a power loss"])
 @pytest.mark.parametrize("size", [3, 5])
 def test_simultaneous_start_elects_leader_quickly(size, is_new):
     """etcd#15784: whatever they draw, one election timeout and a few retries are enough."""
     config = Config()
     nodes = range(1, size + 1)
-    for seed in range(100):
+    for seed in series(20, long=300):
         cluster = Cluster(
             logs={node: [] if is_new else [1, 4] for node in nodes},
             configuration=voters(nodes),

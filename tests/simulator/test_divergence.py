@@ -16,7 +16,7 @@ from tests.simulator.settings import Options, choose_settings
 from tests.simulator.simulation import CLUSTER_ID, Simulation
 from tests.simulator.snapshot_steps import DIVERGENCE_RECOVERY_STEPS
 
-pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 FAULT_PHASE_DURATION_S = 12.0
 POLL_INTERVAL_US = 5 * MS
@@ -47,6 +47,9 @@ def divergence_settings(seed, nodes):
         brokers=0,
         rolling_upgrade=False,
         logins=False,
+        async_stores=0,
+        quota_changes=False,
+        clients=2,
     )
 
 

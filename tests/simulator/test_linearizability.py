@@ -158,6 +158,7 @@ def test_checker_agrees_with_brute_force_search():
     assert min(verdict_counts.values()) > 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_valid", [True, False])
 def test_checker_is_fast_with_many_indeterminate_writes(is_valid):
     """Without memoization, the search takes exponential time, especially for a non-linearizable history."""

@@ -18,7 +18,7 @@ from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure
 from tests.simulator.simulation import Simulation
 
-pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parent.parent.parent
 

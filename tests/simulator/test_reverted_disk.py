@@ -7,7 +7,7 @@ import pytest
 from tests.simulator.checks.facts import Violation
 from tests.simulator.reverted_disk import EFFECTS, RevertedDiskSimulation
 
-pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SEEDS = range(10)
 
@@ -21,7 +21,9 @@ def simulate_all_seeds():
     return coverage_counts
 
 
+@pytest.mark.nightly
 def test_disk_rollback_never_merges_diverged_raft_logs():
+    """`test_simulation.py` runs a short series, because every third seed also reverts a disk."""
     effects = simulate_all_seeds()
     assert [name for name in EFFECTS if not effects[name]] == []
 

@@ -27,6 +27,7 @@ def test_old_version_node_exits_if_feature_level_rises_before_its_upgrade(monkey
         Simulation(Options(1, 3, 6.0, faults=())).run()
 
 
+@pytest.mark.nightly
 def test_feature_level_rises_although_slow_digests_time_out():
     """With this seed, seven nodes each exceed `snapshot_max_ms` in about half of their digests."""
     options = Options(9222)

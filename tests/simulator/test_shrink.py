@@ -43,11 +43,17 @@ def test_shrinking_keeps_only_the_required_faults(required):
 class FailsAfterCrash(Simulation):
     """A simulation that fails if a node has crashed."""
 
+    def _check_liveness(self):
+        """Wait only for a leader, because the other checks take most of the time."""
+        self._wait_for("a leader", 60_000, lambda: all(node.is_up for node in self.members) and self._has_leader())
+        self._wait_for("the replicas", 60_000, self._are_replicas_caught_up)
+
     def _check_history(self):
         if self.nemesis.counts["crash"]:
             raise AssertionError("planted")
 
 
+@pytest.mark.slow
 def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", FailsAfterCrash)
     monkeypatch.setattr("tests.simulator.shrink.SHRINK_TIME_LIMIT_S", 1_000)

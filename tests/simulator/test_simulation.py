@@ -1,4 +1,4 @@
-"""Runs the first 16 seeds, and checks that a seed produces the same run everywhere.
+"""Runs a few seeds, and checks that a seed produces the same run everywhere.
 
 `tests/simulator/checks/` defines the invariants, and `scripts/simulate` runs more seeds. Turn a failing seed into a
 dedicated test in `tests/raft/`, `tests/kv/` or `tests/node/`, because any change to the simulator can change what a
@@ -27,10 +27,13 @@ from tests.simulator.run import (
     simulate,
 )
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.settings import NODES_MAX, Options, choose_settings
+from tests.simulator.settings import NODES_MAX, Options, Settings, choose_settings
 from tests.simulator.simulation import Simulation
 
 ROOT = Path(__file__).parent.parent.parent
+SHORT_SERIES = (3, 9, 12, 16)
+CHEAP_SEED = 11
+"""Its clients send few requests, and so do those of the next seed."""
 COMMAND_TIMEOUT_S = 900
 """16 seeds take under a minute beside other tests, and five times that beside another simulation."""
 
@@ -49,6 +52,19 @@ def run_command(*arguments, **environment):
     )
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SHORT_SERIES)
+def test_invariants_hold_under_faults_of_seed(seed):
+    simulate(Options(seed))
+
+
+def test_short_series_runs_every_optional_workload():
+    all_settings = [choose_settings(Options(seed)) for seed in SHORT_SERIES]
+    unused = [name for name in Settings._fields if not any(getattr(settings, name) for settings in all_settings)]
+    assert set(unused) <= {"drift_ppm"}
+
+
+@pytest.mark.nightly
 def test_first_16_seeds_pass_and_exercise_most_fault_types():
     """A few effects may be missing from 16 seeds by chance. From 100 seeds on, the command requires all of them."""
     result = run_command("--seed", "1", "--seeds", "16")
@@ -68,6 +84,7 @@ for seed in (6, 9):
 """
 
 
+@pytest.mark.slow
 def test_trace_is_independent_of_the_hash_seed():
     """Failures must be reproducible, and simulated replicas share one hash seed, which real replicas do not.
 
@@ -89,11 +106,13 @@ def test_trace_is_independent_of_the_hash_seed():
     assert any(int(line.split()[2]) for line in outputs[0].splitlines())
 
 
+@pytest.mark.nightly
 def test_auth_checker_ignores_delayed_duplicate_of_user_update():
     """A partition delays a duplicate of `user_set` until its session has discarded the result."""
     Simulation(Options(9717, faults=(6, 19))).run()
 
 
+@pytest.mark.nightly
 def test_node_slowed_by_tiny_appends_joins_with_a_valid_limit(monkeypatch):
     monkeypatch.setattr("tests.simulator.simulation.MEMBER_CHANGES_TIMEOUT_MS", 10_000)
     simulation = Simulation(Options(3102074, 3))
@@ -117,7 +136,8 @@ def test_membership_that_never_settles_times_out(monkeypatch, append_max_bytes, 
     assert simulation.schedule.now == expected_wait_s * SECOND
 
 
-@pytest.mark.parametrize("seed", range(1, 3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_killed_leader_is_replaced_within_an_election_timeout(seed, monkeypatch):
     """The followers detect the failure from their closed connections."""
     monkeypatch.setattr("tests.simulator.network.HOST_VANISH_CHANCE", 0.0)
@@ -150,17 +170,19 @@ class AlwaysFailing(Simulation):
         raise AssertionError("planted")
 
 
+@pytest.mark.slow
 def test_failure_includes_the_replay_command(monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", AlwaysFailing)
     with pytest.raises(AssertionError, match="planted") as caught:
-        simulate(Options(3, 1, 2.0))
+        simulate(Options(9, 1, 2.0))
     (note,) = caught.value.__notes__
     assert "the last events:" in note
-    assert note.endswith("replay with: scripts/simulate --seed 3 --nodes 1 --seconds 2 --trace")
+    assert note.endswith("replay with: scripts/simulate --seed 9 --nodes 1 --seconds 2 --trace")
 
 
+@pytest.mark.slow
 def test_replay_command_reproduces_the_trace():
-    options = Options(5, 3, 3.0)
+    options = Options(9, 3, 3.0)
     command_args = replay_command(options).split()
     assert command_args[0] == "scripts/simulate"
     assert simulate(options).trace_digest in run_command(*command_args[1:]).stdout
@@ -176,20 +198,23 @@ def test_coverage_check_requires_only_faults_possible_at_cluster_size(nodes):
         check_coverage([report._replace(effects=effects - Counter(boots=1))])
 
 
+@pytest.mark.slow
 def test_keep_going_option_lists_all_failed_seeds():
-    result = run_command("--seed", "1", "--seeds", "2", "--seconds", "0.01", "--nodes", "3", "--keep-going")
+    result = run_command("--seed", str(CHEAP_SEED), "--seeds", "2", "--seconds", "0.01", "--nodes", "3", "--keep-going")
     assert result.returncode == 1
     match = re.search(r"FAILED: seeds \[(.*)\]", result.stdout)
-    assert sorted(match[1].split(", ")) == ["1", "2"]
+    assert sorted(match[1].split(", ")) == [str(CHEAP_SEED), str(CHEAP_SEED + 1)]
 
 
+@pytest.mark.slow
 def test_minutes_option_limits_the_run_time():
-    result = run_command("--seed", "1", "--minutes", "0.02", "--seconds", "4")
+    result = run_command("--seed", str(CHEAP_SEED), "--minutes", "0.005", "--seconds", "4", "--nodes", "1")
     assert result.returncode == 0, result.stdout + result.stderr
-    seed_count = int(re.search(r"(\d+) seeds from 1", result.stdout)[1])
+    seed_count = int(re.search(rf"(\d+) seeds from {CHEAP_SEED}", result.stdout)[1])
     assert 1 <= seed_count < 1_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--nodes", "9"), ("--faults", "1", "--seeds", "2")])
 def test_usage_error_exits_with_2(arguments):
     assert run_command(*arguments).returncode == 2

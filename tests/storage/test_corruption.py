@@ -60,6 +60,7 @@ def run_sweep(*arguments, script=""):
     return process.returncode, process.stdout + process.stderr
 
 
+@pytest.mark.slow
 def test_corrupt_file_causes_no_wrong_read_or_silent_loss():
     code, output = run_sweep("--per-kind", "1", "--every", str(SAMPLE))
     assert code == 0, output
@@ -67,6 +68,7 @@ def test_corrupt_file_causes_no_wrong_read_or_silent_loss():
     assert "refused 11" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("patch", "kind", "damage", "outcome"),
     [

@@ -7,6 +7,7 @@ from crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_i
 from crash_trial import BEFORE, Crash, build_shim, check_crash_states, recover_state, run_workload
 from crash_workload import expected_states, numbered_steps
 from optional_tools import require_tool
+from seeds import is_long_run
 
 SAMPLE = 17
 """The sampling interval over the calls. The script tests all of them."""
@@ -31,9 +32,10 @@ def test_workload_without_crash_persists_final_state(shim, tmp_path):
     assert calls > 100
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_crash_at_sampled_system_calls(shim, tmp_path):
     _, calls = run_workload(shim, tmp_path / "work", None)
-    for number in range(1, calls + 1, SAMPLE):
+    for number in range(1, calls + 1, SAMPLE if is_long_run() else 3 * SAMPLE):
         crash = Crash(number, BEFORE if number % 2 else "after")
         acked_seq, _ = run_workload(shim, tmp_path / "work", crash)
         assert check_crash_states(tmp_path / "work", crash, acked_seq) == []

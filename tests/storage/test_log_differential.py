@@ -9,6 +9,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from hypothesis_series import examples
@@ -185,5 +186,5 @@ class RocksVersusMemory(RuleBasedStateMachine):
         assert self.memory.read(self.purged + 1, UNLIMITED, UNLIMITED) == tuple(self.log.values())
 
 
-TestMemoryLogMatchesRocksDb = RocksVersusMemory.TestCase
+TestMemoryLogMatchesRocksDb = pytest.mark.slow(RocksVersusMemory.TestCase)
 TestMemoryLogMatchesRocksDb.settings = examples(8, long=100, stateful_step_count=25)

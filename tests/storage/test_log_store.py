@@ -397,6 +397,7 @@ def copy_with_flipped_bit(source, target, name, bit):
     (target / name).write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["wal", "sst"])
 def test_flipped_bit_is_rejected_or_loses_only_a_suffix(store, path, kind):
     """The WAL is copied while the store is open, as after a kill, because closing converts it to SST files.
@@ -513,6 +514,7 @@ def directory_mib(path):
     return size // MIB
 
 
+@pytest.mark.slow
 def test_purged_entries_release_disk_space(store, path):
     """A few more MiB must trigger a compaction. With its defaults, RocksDB would first accumulate hundreds."""
 

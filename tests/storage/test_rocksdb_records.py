@@ -96,6 +96,7 @@ def test_unexpected_record_type_in_middle_of_wal_is_reported_as_corrupt(log, fin
         assert f"{file.name} is corrupt: the record at byte {middle} has unexpected type 5" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("find_file", [wal, manifest])
 @pytest.mark.parametrize("type_", RECYCLED_TYPES)
 def test_trailing_wal_garbage_is_torn_write_even_with_recyclable_type_byte(log, find_file, type_):
@@ -109,6 +110,7 @@ def test_trailing_wal_garbage_is_torn_write_even_with_recyclable_type_byte(log, 
     assert open_in_subprocess(log) == [str(LAST_INDEX)] * 2
 
 
+@pytest.mark.slow
 def test_bit_flip_in_wal_record_length_never_causes_truncation(tmp_path):
     """The scan then continues inside payloads, which may look like the start of any record."""
     log = log_after_kill(tmp_path, [bytes((5 + index % 4,)) * 300 for index in range(60)])

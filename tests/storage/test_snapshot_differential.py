@@ -153,7 +153,7 @@ class DiskVersusMemory(RuleBasedStateMachine):
             self.run_on_both(lambda store, meta=meta: store.find(meta.index, meta.term))
 
 
-TestMemorySnapshotsMatchDisk = DiskVersusMemory.TestCase
+TestMemorySnapshotsMatchDisk = pytest.mark.slow(DiskVersusMemory.TestCase)
 TestMemorySnapshotsMatchDisk.settings = examples(25, long=300, stateful_step_count=25)
 
 

@@ -118,6 +118,7 @@ def test_chunk_reader_returns_whole_file(tmp_path):
 # ---------------------------------------------------------------- corruption
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_in_snapshot_is_detected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()

@@ -39,6 +39,7 @@ def test_every_write_operation_and_txn_step_has_a_handler():
     assert {*STEPS, TXN} == TxnDraft._handlers.keys(), "add a handler to kv/transaction.py"
 
 
+@pytest.mark.slow
 def test_every_client_operation_is_routed_to_a_service():
     client_operations = {name for name, declaration in OPERATIONS.items() if declaration.kind != INTERNAL}
     node = SteppedNode()

@@ -178,6 +178,7 @@ def test_deeply_nested_peer_version_is_malformed():
         peer.unpack(b"\x97" + b"\x91" * 1_015 + b"\x01" * 7)
 
 
+@pytest.mark.slow
 def test_random_and_corrupt_frames_raise_only_malformed():
     """10^5 inputs: pure noise, and well-formed frames with a few bytes changed or cut."""
     rng = random.Random(20261123)

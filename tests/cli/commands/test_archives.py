@@ -93,6 +93,7 @@ def store_file(tmp_path):
     return write
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SUPPORTED)
 def test_compressed_and_uncompressed_snapshots_give_identical_output(
     run, uncompressed_file, store_file, tmp_path, kind

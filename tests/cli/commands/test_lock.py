@@ -32,6 +32,7 @@ def gate_pipe(tmp_path):
     return tmp_path / "go"
 
 
+@pytest.mark.slow
 def test_lock_serializes_commands_and_returns_their_exit_codes(live_node, run_live, gate_pipe, spawn_cli):
     script = f"echo $DANUBE_RAFT_LOCK_KEY $DANUBE_RAFT_LOCK_TOKEN; read -r _ < {gate_pipe}; exit 7"
     first = spawn_cli("lock", "/lock/turns", "--", "sh", "-c", script)
@@ -62,6 +63,7 @@ def test_forced_lock_release_kills_command_that_ignores_sigterm(live_node, run_l
     until(lambda: not any(map(is_running, processes)), "the killed processes to exit")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("lock", "/lock/chld", "--"), ("watch", "/chld", "--exec", "exit 3", "--from-revision")]
 )
@@ -83,6 +85,7 @@ def test_exit_code_is_reported_when_sigchld_is_ignored(live_node, command, run_l
         assert (process.returncode, "the command exited with code 3" in err) == (1, True)
 
 
+@pytest.mark.slow
 def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, spawn_cli):
     script = "trap 'echo ended; exit 3' TERM; echo; sleep 1000 & wait"
     holder = spawn_cli("lock", "/lock/signal", "--", "sh", "-c", script)
@@ -100,6 +103,7 @@ def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, s
     assert run_live("lock", "/lock/signal", "--wait", "0", "--", "true").code == 0
 
 
+@pytest.mark.slow
 def test_killing_the_lock_holder_kills_its_command(live_node, run_live, spawn_cli):
     """The command must exit before the lease expires and the next waiter acquires the lock."""
     script = "echo $$ ${DANUBE_RAFT_LOCK_KEY##*/}; exec sleep 1000"
@@ -114,6 +118,7 @@ def test_killing_the_lock_holder_kills_its_command(live_node, run_live, spawn_cl
         assert not is_running(command)
 
 
+@pytest.mark.slow
 def test_lock_survives_node_restart(run, tmp_path, gate_pipe, spawn_cli):
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
 

@@ -279,6 +279,7 @@ def recover_unprompted(path):
         directory.release()
 
 
+@pytest.mark.slow
 def test_interrupted_recovery_loses_nothing_and_can_be_rerun(run, tmp_path, monkeypatch):
     """Crashes at a sample of the system calls, and before each call that moves a file."""
     monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and fsyncs would take most of the time.

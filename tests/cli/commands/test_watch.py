@@ -94,6 +94,7 @@ def test_compacted_revision_exits_with_error(node, watch):
     assert (err, process.returncode) == ("error: Compacted: events up to revision 30 are compacted\n", 1)
 
 
+@pytest.mark.slow
 def test_simple_and_table_output_escape_control_characters(node, watch):
     for output_format, expected in (("simple", "put\t2\t/a\\n\tx\\ty\n"), ("table", None)):
         process = watch("/a", "--prefix", "--count", "1", "-o", output_format)

@@ -308,6 +308,7 @@ class Scenario:
         assert was_undone == ("cannot be fully undone" not in result.out), "the warning about the undo"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(8, long=40))
 def test_restore_history_and_export_commands_match_reference_model(run, tmp_path, monkeypatch, seed):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

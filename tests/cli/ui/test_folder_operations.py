@@ -115,6 +115,7 @@ class Model:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_folder_delete_and_undo_match_model(api, store, seed):
     model = Model(store, seed)
@@ -153,6 +154,7 @@ def test_folder_delete_and_undo_match_model(api, store, seed):
     model.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_export_and_import_match_model(api, store, seed):
     model = Model(store, seed)

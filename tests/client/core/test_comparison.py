@@ -125,6 +125,7 @@ def test_compare_and_swap_fetches_record_omitted_from_reply():
     assert retry.args == ("/k", NONCANONICAL_JSON, b'"new"', None)
 
 
+@pytest.mark.slow
 def test_compare_and_swap_times_out_under_constant_contention(node, open_store):
     """Before each attempt, another client rewrites the same value with one more space."""
 

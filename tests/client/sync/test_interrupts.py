@@ -87,6 +87,7 @@ REQUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 def test_interrupted_request_leaks_nothing(client, interrupts, name):
     for interrupt in interrupts:
@@ -105,6 +106,7 @@ def test_interrupted_txn_is_applied_at_most_once(real_client, interrupts, is_bul
     assert {record.version for record in real_client.get_prefix("/t/")} == {1}
 
 
+@pytest.mark.slow
 def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, client, interrupts):
     def put():
         with suppress(errors.LeaseNotFound):
@@ -119,6 +121,7 @@ def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, clien
         check_usable(client, interrupt)
 
 
+@pytest.mark.slow
 def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts):
     # The first endpoint is a host name, which a thread resolves.
     hostname_endpoint = node.endpoint.replace("127.0.0.1", "localhost")
@@ -132,6 +135,7 @@ def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts):
                 assert count_sockets(store) <= 4, interrupt
 
 
+@pytest.mark.slow
 def test_interrupted_failover_leaks_nothing(node, other_node, interrupts):
     with assert_no_leaks(), MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
@@ -147,6 +151,7 @@ def test_interrupted_failover_leaks_nothing(node, other_node, interrupts):
     check_serials(other_node)
 
 
+@pytest.mark.slow
 def test_interrupted_store_close_completes_in_background(node, interrupts):
     with assert_no_leaks():
         for interrupt in interrupts:
@@ -207,6 +212,7 @@ def use_mirror(store):
         assert len(mirror) == len(mirror.copy("/check"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", [use_watch, use_mirror])
 def test_interrupted_with_block_closes_watch_or_mirror(client, interrupts, use):
     use(client)
@@ -357,6 +363,7 @@ def shared_client(node, monkeypatch):
     check_serials(node)
 
 
+@pytest.mark.slow
 def test_shared_channel_survives_interrupts_of_any_thread(node, shared_client, interrupts, threads):
     """The interrupted thread is the I/O thread or a follower, depending on the other writers."""
     is_done = threading.Event()

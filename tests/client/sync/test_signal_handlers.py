@@ -201,6 +201,7 @@ def test_ctrl_c_during_lock_open_releases_lock(danube_store):
         return
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
     """A serial that is never released stops the store's writes as soon as the serial window is full."""
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)

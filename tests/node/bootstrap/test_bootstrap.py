@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import pytest
 from bootstrap_world import BootstrapWorld, CrashError
+from seeds import series
 
 from danube_raft import net
 from danube_raft.config import Config
@@ -81,6 +82,7 @@ def test_unresolvable_seed_is_named_with_dns_error():
     assert reason.startswith("waiting for no-such-host:1 to respond: cannot resolve 'no-such-host' (")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 def test_nodes_started_minutes_apart_wait_for_each_other(order):
     world = BootstrapWorld(1, node_ids=[30, 10, 20])
@@ -493,7 +495,8 @@ def inject_faults(world, steps):
     return had_other_seed_lists
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.slow
+@pytest.mark.parametrize("block", series(2, long=40))
 def test_random_faults_never_put_a_member_in_two_clusters(block):
     for seed in range(block * 40, block * 40 + 40):
         rng = random.Random(seed)

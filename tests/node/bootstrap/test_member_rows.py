@@ -45,6 +45,7 @@ def test_first_configuration_has_no_table_if_a_seed_is_older(monkeypatch):
     assert [bootstrap_configuration(host).etcd_members for host in world.hosts] == [()] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("existing_ids", [{10}, {30}, {10, 20, 30}])
 def test_node_that_may_not_bootstrap_neither_starts_nor_accepts_a_cluster(existing_ids):
     world = BootstrapWorld(2, 3, [10, 20, 30])

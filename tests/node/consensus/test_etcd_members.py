@@ -4,6 +4,7 @@ import random
 
 import pytest
 from etcd_member_cluster import EtcdMemberCluster, peer_url
+from seeds import series
 
 from danube_raft.kv import limits
 from danube_raft.node.consensus import discovery
@@ -241,7 +242,8 @@ class Operator:
         cluster.until(lambda: not cluster.configuration.outgoing)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", series(3, long=40))
 def test_random_changes_with_leader_failures_match_the_model(seed):
     operator = Operator(seed)
     actions = [operator.add, operator.start] * 2 + [operator.update, operator.remove, operator.promote]

@@ -174,6 +174,7 @@ def test_oversized_quota_is_logged_once(caplog):
     assert caplog.text.count("the quota of 2048 MiB does not fit in the memory limit of 32 MiB (cgroup)") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(4, long=20))
 def test_random_bursts_stay_within_capacity_and_match_model(seed):
     """Bursts reach all nodes in the same instant, so no heartbeat can intervene."""

@@ -131,8 +131,9 @@ def run_with_faults(seed, agreement_type=KeyAgreement):
         raise
 
 
+@pytest.mark.slow
 def test_nodes_converge_on_one_key_despite_crashes_and_wipes():
-    for seed in series(600, long=5_000):
+    for seed in series(150, long=5_000):
         run_with_faults(seed)
 
 

@@ -115,6 +115,7 @@ def logged(caplog, prefix):
     return [record.message for record in caplog.records if record.message.startswith(prefix)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender_name", "receiver_name"),
     [
@@ -174,6 +175,7 @@ REJECTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rejected_role", "rejected_name", "verifier_name", "cause"),
     [

@@ -514,6 +514,7 @@ def collect_strings(response):
             yield from collect_strings(part)
 
 
+@pytest.mark.slow
 @examples(100, long=1_500)
 @given(paths=st.tuples(PATHS, PATHS), steps=st.lists(STEP, min_size=1, max_size=12))
 def test_responses_never_contain_unreadable_keys_or_values(paths, steps):

@@ -126,6 +126,7 @@ def test_requests_during_a_hash_share_the_next_digest(tmp_path):
     assert status(node)["request_errors"] == {}
 
 
+@pytest.mark.slow
 def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
     class UnkillableJob(SlicedJob):
         def poll(self):

@@ -72,6 +72,7 @@ def test_cpu_work_of_unlock_is_independent_of_waiters_on_other_locks():
     assert count_lines_run(300) < 1.2 * count_lines_run(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "operation",
     [

@@ -110,6 +110,7 @@ def test_lock_request_over_quota_after_its_key_is_written_fails_as_uncertain(nod
     assert fencing_token(node, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting_max_commands", [10_000, 2_000])
 def test_handover_costs_the_same_with_1000_clients_as_with_10(waiting_max_commands):
     """With the lower limit, the waiters exceed one client's share, so the quota counts them by owner."""

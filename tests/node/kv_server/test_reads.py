@@ -120,6 +120,7 @@ def test_reply_to_catch_up_request_confirms_no_read(node):
     assert succeeded_ids(node, 1) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_reads_see_earlier_commits_despite_late_lost_and_reordered_replies(node, seed):
     """The leader's commit index runs ahead of the node, and a reply carries that index at the time of its request."""

@@ -82,6 +82,7 @@ class RetentionModel:
         cluster.advance(rng.choice((1, 100, 700, 1_500)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(6, long=40))
 def test_retention_matches_model_under_faults(seed):
     model = RetentionModel(seed)

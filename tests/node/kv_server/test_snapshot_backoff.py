@@ -85,6 +85,7 @@ def test_backoff_grows_after_slower_snapshot(node):
     assert advance_until_due(node) == started_at + 1_500 * BACKOFF_FACTOR
 
 
+@pytest.mark.slow
 def test_snapshot_timeout_grows_with_a_large_state(node, monkeypatch):
     node.commit(*puts(1, 20))
     monkeypatch.setattr("danube_raft.config.settings.SNAPSHOT_LIMIT_BASE_BYTES", node.machine.state_bytes // 4)

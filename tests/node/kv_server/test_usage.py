@@ -221,6 +221,7 @@ def count_calls_for_puts(node, count):
     return calls
 
 
+@pytest.mark.slow
 def test_usage_counting_adds_few_function_calls_to_a_put(node):
     """Drawing the two weights and measuring the response are three cheap calls. The samples add the rest."""
     count = 5_000

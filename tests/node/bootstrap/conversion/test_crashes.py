@@ -60,6 +60,7 @@ def check_recovery(node, image, role):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [SOURCE, FOLLOWER, FAILING_SOURCE])
 @pytest.mark.parametrize("prepare", [prepare_first_conversion, prepare_second_conversion])
 def test_next_start_converges_after_crash_at_any_step(node, prepare, role):
@@ -85,6 +86,7 @@ def test_next_start_converges_after_crash_at_any_step(node, prepare, role):
             assert (result["member"]["snap"]["db.etcd.1"], result["cluster.key.1"]) == (b"old", b"key for old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [prepare_first_conversion, prepare_second_conversion])
 def test_writes_to_etcd_after_crash_at_any_step_are_converted(node, prepare):
     prepare(node)
@@ -101,6 +103,7 @@ def test_writes_to_etcd_after_crash_at_any_step_are_converted(node, prepare):
         assert node.serve() == b"newer"
 
 
+@pytest.mark.slow
 def test_new_member_starts_after_crash_at_any_step(node):
     node.load({})
     with DirectoryRecorder(node.path) as recorder:
@@ -113,6 +116,7 @@ def test_new_member_starts_after_crash_at_any_step(node):
         assert node.read_etcd_files() == {name: recorder.images[-1]["member"][name] for name in ("snap", "wal")}
 
 
+@pytest.mark.slow
 def test_disk_error_at_any_step_is_reported_truthfully(node, monkeypatch):
     monkeypatch.setattr(DiskCalls, "NAMES", ("fsync", "replace", "mkdir"))
     for failing_call in itertools.count():

@@ -49,6 +49,7 @@ def restore_from_tar(node):
     run_shell(node, "tar -xf ../member.tar")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_operator_actions_match_the_model(node, seed):
     generator, data, outdated_data = random.Random(seed), b"written", []

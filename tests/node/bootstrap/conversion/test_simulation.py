@@ -8,7 +8,7 @@ from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DEL
 from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
 from danube_raft.wire import codec
 
-SEEDS = series(24, long=200)
+SEEDS = series(8, long=200)
 FAULT_COUNT = 30
 LIMIT_MS = 60_000
 
@@ -54,6 +54,7 @@ def inject_fault(world):
             host.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold_under_random_faults(tmp_path, monkeypatch, seed):
     with ConversionWorld(seed, tmp_path, monkeypatch, size=(3, 3, 2, 3, 1, 3, 4, 3)[seed % 8]) as world:

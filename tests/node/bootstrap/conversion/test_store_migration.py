@@ -67,6 +67,7 @@ def list_contents(image):
     return [image] if isinstance(image, bytes) else [data for child in image.values() for data in list_contents(child)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "file_system"),
     [
