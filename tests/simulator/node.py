@@ -148,7 +148,7 @@ class Node:
         if self._config.append_max_bytes >= max_bytes:
             return False
         self._config = replace(self._config, append_max_bytes=max_bytes)
-        if self.is_up and (core := self._consensus._core) is not None:
+        if self.is_up and (core := self._consensus._state.core) is not None:
             core._state.config = replace(core._state.config, append_max_bytes=max_bytes)
         return True
 

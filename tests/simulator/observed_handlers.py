@@ -31,7 +31,7 @@ class ObservedConsensus(Consensus):
 
     def transfer_leadership(self, target_id, now):
         """Request a leadership transfer. Returns whether the transfer has started."""
-        return self._core is not None and self._core.transfer_leadership(target_id, now) is None
+        return self._state.core is not None and self._state.core.transfer_leadership(target_id, now) is None
 
 
 class ObservedSessions(Sessions):

@@ -1,4 +1,5 @@
 """The consensus process: drives the Raft core, manages membership and transfers snapshots.
 
-Start at `handler.py`, which dispatches messages to the other modules. The Raft algorithm itself is in `raft/`.
+Start at `handler.py`, which drives the core and dispatches all other work to collaborators (`collaborator.py`). The
+Raft algorithm itself is in `raft/`.
 """

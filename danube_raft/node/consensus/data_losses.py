@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 
+from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.node.consensus.known_nodes import KnownNodes
 from danube_raft.wire.status import ConsensusDiagnostics
 
@@ -20,7 +21,7 @@ MAX_LOST_ACKS = 16
 log = logging.getLogger("danube_raft.consensus")
 
 
-class DataLosses:
+class DataLosses(Collaborator):
     """The members that have lost acknowledged entries, and the members that have another history."""
 
     def __init__(self, nodes: KnownNodes) -> None:
@@ -57,8 +58,7 @@ class DataLosses:
                 extra={"fields": {"peer": node_id, "conflict_index": conflict_index}},
             )
 
-    def report(self, now: int) -> ConsensusDiagnostics:
-        """Return the evidence for `diagnostics`."""
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:
         is_member = self._nodes.configuration.member
         return {
             "lost_acks": [

@@ -19,17 +19,18 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
 
-from danube_raft.config import NEVER, Config, is_address
+from danube_raft.config import NEVER, is_address
 from danube_raft.config.peer_urls import configured_etcd_member, find_reservation, peer_url_addresses
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.boot import Boot, reply_to_prepare_init
+from danube_raft.node.boot import reply_to_prepare_init
 from danube_raft.node.consensus import etcd_members
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
+from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.prober import NodeProber
-from danube_raft.node.handler import PEERS, SUPERVISOR, Envelope
+from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import (
@@ -53,6 +54,8 @@ REJOIN_HINT = (
     "On Kubernetes, delete the pod's volume claim and the pod"
 )
 
+_Request = peer.GetNodeInfo | peer.PrepareInit | peer.Invite
+
 log = logging.getLogger("danube_raft.members")
 
 
@@ -61,16 +64,22 @@ def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) 
     return bool(configuration.reservations) and configuration.member(node_id) is None
 
 
-class Discovery:
+class Discovery(Collaborator):
     """Discovers the cluster's members and requests membership for this node."""
 
-    def __init__(self, boot: Boot, nodes: KnownNodes, prober: NodeProber, outbox: list[tuple[str, Any]]) -> None:
-        self._boot = boot
-        self._config: Config = boot.config
+    def __init__(
+        self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber, member_changes: MemberChanges
+    ) -> None:
+        self.member_messages = {peer.LaterBoot: self._on_later_boot}
+        self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
+        self._state = state
+        boot = self._boot = state.boot
+        self._config = boot.config
         self._identity = boot.identity
         self._nodes = nodes
         self._prober = prober
-        self._outbox = outbox
+        self._member_changes = member_changes
+        self._outbox = state.outbox
         member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
         own_row = configured_etcd_member(self._config, self._identity.node_id)
         self._join_message = peer.Join(
@@ -95,8 +104,7 @@ class Discovery:
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
         and this cluster has not removed the seed."""
 
-    @property
-    def other_cluster(self) -> str:
+    def _describe_other_cluster(self) -> str:
         """Describe a seed that belongs to a rival cluster; empty if there is none."""
         for address, (cluster_id, is_competing_cluster) in self._other_cluster_seeds.items():
             if is_competing_cluster:
@@ -110,10 +118,17 @@ class Discovery:
     def _has_peers(self) -> bool:
         return any(member.node_id != self._identity.node_id for member in self._nodes.configuration.members)
 
-    def next_timer(self) -> int:
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
         return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
 
-    def tick(self, core: Core, feature_level: int, now: int) -> list[tuple[int, peer.Join]]:
+    def housekeep(self, core: Core, now: int) -> None:
+        for receiver, join in self._probe_and_collect_joins(core, now):
+            if receiver == self._identity.node_id:
+                self._member_changes.on_join(core, receiver, self._identity.boot_epoch, join, now)
+            else:
+                self._state.send(receiver, join)
+
+    def _probe_and_collect_joins(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
 
         Raises RemovedFromCluster, RaftStateLost or ConfigInvalid.
@@ -137,7 +152,7 @@ class Discovery:
         if (
             own_member is not None
             and (own_member.raft_addr, own_member.client_addr) == own_addresses
-            and not self._should_publish(configuration, own_member, feature_level)
+            and not self._should_publish(configuration, own_member)
         ):
             self._next_join_due_at = NEVER
             return []
@@ -154,17 +169,17 @@ class Discovery:
             self._prober.send(address, node_id, self._join_message)
         return []
 
-    def _should_publish(self, configuration: Configuration, own_member: Member, feature_level: int) -> bool:
+    def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
         return (
             not self._boot.read_only
-            and etcd_members.can_store_rows(configuration, feature_level)
+            and etcd_members.can_store_rows(configuration, self._state.feature_level)
             and etcd_members.rows_after_publication(configuration, own_member, self._join_message)
             != configuration.etcd_members
         )
 
-    def report_etcd_members(self, core: Core, feature_level: int) -> ConsensusStatus:
-        """Report the committed table, or the newest table while no entry is known to be committed."""
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        """Report the committed table of etcd members, or the newest table while no entry is known to be committed."""
         index, configuration = core.committed_configuration
         configuration = configuration if index else core.configuration
         members, node_id = etcd_members.list_members(configuration), self._identity.node_id
@@ -177,7 +192,8 @@ class Discovery:
             "etcd_members": members,
             "etcd_cluster_id": configuration.etcd_cluster_id or self._identity.cluster_id,
             "etcd_member_id": own_rows[0]["member_id"] if own_rows else 0,
-            "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member, feature_level),
+            "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member),
+            "other_cluster": self._describe_other_cluster(),
         }
 
     def _send_probes(self, core: Core, now: int) -> None:
@@ -211,7 +227,15 @@ class Discovery:
             self._key_recipients = addresses
             self._outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
 
-    def receive(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
+    def on_probe_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
+        if isinstance(reply, NotRaftPort):
+            self._prober.record_reply(reply.address, reply, now)
+        elif isinstance(reply.message, peer.NodeInfo):
+            address = reply.envelope[0].decode()
+            self._prober.record_reply(address, reply.message, now)
+            self._on_node_info(core, address, reply.message, now)
+
+    def _on_node_info(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._identity.cluster_id:
@@ -263,22 +287,17 @@ class Discovery:
 
     # ---------------------------------------------------------------- probes from other nodes
 
-    def reply_to_request(
-        self,
-        core: Core | None,
-        envelope: Envelope,
-        request_header: peer.Header,
-        message: peer.GetNodeInfo | peer.PrepareInit | peer.Invite,
-    ) -> None:
+    def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:  # noqa: ARG002
         """Reply to a request for this node's identity, or to a request to join a cluster."""
-        identity = self._identity
+        identity, core, request_header = self._identity, self._state.core, incoming.header
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
         else:
             reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
         term = 0 if core is None else core.term
         header = peer.Header(identity.cluster_id, identity.node_id, request_header.sender, term, identity.boot_epoch)
-        self._outbox.append((PEERS, (envelope, peer.pack(header, reply))))
+        self._outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
+        return True
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
         index, configuration = (0, Configuration()) if core is None else core.committed_configuration
@@ -296,7 +315,15 @@ class Discovery:
             self._identity.key,
         )
 
-    # ---------------------------------------------------------------- removed
+    # ---------------------------------------------------------------- removed or replaced
+
+    def _on_later_boot(self, core: Core, header: peer.Header, message: peer.LaterBoot, now: int) -> bool:  # noqa: ARG002
+        if message.boot_epoch <= self._identity.boot_epoch:
+            return False
+        raise RaftStateLost(
+            "this data directory is an old copy, or another node runs on a copy of it: "
+            f"{self._nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
+        )
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""

@@ -21,9 +21,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from danube_raft.config import MIB, Config
+from danube_raft.config import MIB
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
-from danube_raft.wire.local import SpaceStatus
+from danube_raft.wire.local import FreeSpace, SnapshotDone, SpaceStatus
+from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 LEADER_TRANSFER_INTERVAL_MS = 60_000
 LEADER_TRANSFER_RETRY_MS = 1_000
@@ -32,21 +35,31 @@ LEADER_TRANSFER_RETRY_MS = 1_000
 log = logging.getLogger("danube_raft.space")
 
 
-class DiskSpace:
-    """Tracks this node's free disk space.
+class DiskSpace(Collaborator):
+    """Tracks this node's free disk space, and keeps the fsync durations that the log-writer reports with it.
 
     `last_snapshot_bytes` is the size of the last snapshot. `on_leader_transfer` is called with the reason for a
     transfer.
     """
 
-    def __init__(self, config: Config, on_leader_transfer: Callable[[str, int], None]) -> None:
+    def __init__(self, state: ConsensusState, on_leader_transfer: Callable[[str, int], None]) -> None:
+        self.local_messages = {FreeSpace: self._on_free_space, SnapshotDone: self._on_snapshot_done}
+        self._state = state
         self._on_leader_transfer = on_leader_transfer
         self.is_low = False
         self.free_bytes: int | None = None
         self.last_snapshot_bytes = 0
-        self._low_space_threshold_bytes = config.low_space_bytes
+        self._low_space_threshold_bytes = state.config.low_space_bytes
         self._next_leader_transfer_at = 0
         self._last_reported_status = SpaceStatus(low=False)
+        self._fsync_samples = Samples()
+
+    def _on_free_space(self, message: FreeSpace, now: int) -> None:
+        self.record_free_space(message.free_bytes)
+        self._fsync_samples.add(now, *message.syncs)
+
+    def _on_snapshot_done(self, message: SnapshotDone, now: int) -> None:  # noqa: ARG002
+        self.last_snapshot_bytes = message.size_bytes
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
@@ -70,8 +83,8 @@ class DiskSpace:
                     extra={"fields": log_fields},
                 )
 
-    def tick(self, core: Core, now: int) -> list[SpaceStatus]:
-        """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
+    def steer(self, core: Core, now: int) -> None:
+        """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
         core.low_space = self.is_low
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
@@ -83,7 +96,16 @@ class DiskSpace:
                 self._on_leader_transfer("because its disk is nearly full", now)
         is_low = self.is_low or core.leader_low_space or core.passive
         space_status = SpaceStatus(is_low, core.read_only_node_commit_index, *core.cluster_memory)
-        if space_status == self._last_reported_status:
-            return []
-        self._last_reported_status = space_status
-        return [space_status]
+        if space_status != self._last_reported_status:
+            self._last_reported_status = space_status
+            self._state.kv_outbox.append(space_status)
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"low_space": self.is_low, "read_only": self._state.boot.read_only, "disk_free_bytes": self.free_bytes}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:
+        core = self._state.core
+        return {
+            "syncs": self._fsync_samples.report(now),
+            "sync_waits_ms": 0 if core is None else core.oldest_write_age_ms(now),
+        }

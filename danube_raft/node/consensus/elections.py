@@ -17,10 +17,13 @@ from collections import deque
 from typing import NamedTuple
 
 from danube_raft.config import Config
+from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.node.consensus.known_nodes import KnownNodes
 from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
+from danube_raft.wire.entry import Configuration
+from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 RECENT_EVENTS_MAX = 20
 """The number of lines that `diagnostics` returns."""
@@ -46,12 +49,16 @@ def _format_seconds(ms: int) -> str:
     return f"{ms / 1_000:.1f} s"
 
 
-class Elections:
+class Elections(Collaborator):
     """Tracks leadership changes and their causes."""
 
     def __init__(self, config: Config, node_id: int, nodes: KnownNodes) -> None:
-        self.leader_change_count = 0
-        """The number of leader changes."""
+        self.observed_raft_messages = {
+            peer.RequestVote: self._on_election_message,
+            peer.TimeoutNow: self._on_election_message,
+            peer.HeartbeatReply: self._on_heartbeat_reply,
+        }
+        self._leader_change_count = 0
         self._config = config
         self._node_id = node_id
         self._nodes = nodes
@@ -82,10 +89,10 @@ class Elections:
         """Record that this leader has started a leadership transfer."""
         self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}")
 
-    def record_election_message(self, term: int, message: peer.Message, now: int) -> None:
+    def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
         """Record an election message. Messages of an election that is already decided are ignored."""
-        is_transfer = (isinstance(message, peer.TimeoutNow) and term == self._term) or (
-            isinstance(message, peer.RequestVote) and message.transfer and term > self._term
+        is_transfer = (isinstance(message, peer.TimeoutNow) and header.term == self._term) or (
+            isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
         )
         if is_transfer and self._leader_id != self._node_id:
             self._last_leader_transfer = _LeaderChangeCause(
@@ -96,7 +103,7 @@ class Elections:
                 now, self._last_leader_transfer.description or "it handed over leadership"
             )
 
-    def record_heartbeat_reply(self, now: int) -> None:
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
         if self._is_after_process_pause(now):
             self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
@@ -106,8 +113,7 @@ class Elections:
 
     # ---------------------------------------------------------------- changes
 
-    def on_role_change(self, core: Core, role: local.Role, now: int) -> None:
-        """Process a change of this node's role, term or leader."""
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:
         if self._leader_loss_cause is None and (role.leader_id, role.term) != (self._leader_id, self._term):
             self._leader_loss_cause = _LeaderChangeCause(now, self._explain_leader_change(core, now))
             if self._leader_id == self._node_id:
@@ -138,7 +144,7 @@ class Elections:
                 f"{prefix}{cause}"
             )
             self._log_event("elected", role.term, text, now)
-        self.leader_change_count += role.leader_id != self._leader_id
+        self._leader_change_count += role.leader_id != self._leader_id
         self._leader_id, self._term = role.leader_id, role.term
         self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
@@ -200,30 +206,42 @@ class Elections:
         self._recent_events.append((now, term, event, text))
         log.info("%s", text, extra={"fields": {"election": event, "term": term}})
 
-    def report(self, now: int) -> list[tuple[int, int, str, str]]:
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"leader_changes": self._leader_change_count}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:
         """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
-        return [(now - logged_at, term, event, text) for logged_at, term, event, text in self._recent_events]
+        return {
+            "elections": [(now - logged_at, term, event, text) for logged_at, term, event, text in self._recent_events]
+        }
 
 
-class RoundTrips:
+class RoundTrips(Collaborator):
     """The round-trip times of this leader's heartbeats to each peer, including the peer's processing time."""
 
     def __init__(self) -> None:
-        self.histogram = Histogram()
+        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
+        self._histogram = Histogram()
         self._recent_rtt_ms_by_peer: dict[int, deque[int]] = {}
 
-    def observe(self, node_id: int, round_trip_ms: int) -> None:
-        self.histogram.observe(round_trip_ms * 1_000_000)
-        if node_id not in self._recent_rtt_ms_by_peer:
-            self._recent_rtt_ms_by_peer[node_id] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
-        self._recent_rtt_ms_by_peer[node_id].append(round_trip_ms)
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
+        if reply.time_ms:
+            round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
+            self._histogram.observe(round_trip_ms * 1_000_000)
+            if header.sender not in self._recent_rtt_ms_by_peer:
+                self._recent_rtt_ms_by_peer[header.sender] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
+            self._recent_rtt_ms_by_peer[header.sender].append(round_trip_ms)
 
-    def clear_recent_samples(self) -> None:
-        """Discard the recent samples after a change of leader or membership."""
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         self._recent_rtt_ms_by_peer.clear()
 
-    def report(self) -> list[tuple[int, int]]:
-        """Node id and median in ms of each peer."""
-        return [
-            (node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent_rtt_ms_by_peer.items()
-        ]
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
+        self._recent_rtt_ms_by_peer.clear()
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"peer_round_trip_seconds": self._histogram.report()}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
+        """Return the node ID and the median in ms of each peer."""
+        recent_samples = self._recent_rtt_ms_by_peer.items()
+        return {"round_trips": [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in recent_samples]}

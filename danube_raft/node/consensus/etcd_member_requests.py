@@ -16,6 +16,7 @@ from danube_raft.config import Config, is_address
 from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
 from danube_raft.errors import InvalidArgument, MemberExists, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus import etcd_members
+from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.known_nodes import KnownNodes
 from danube_raft.node.consensus.member_changes import (
     CHANGE_IN_PROGRESS_MESSAGE,
@@ -65,14 +66,14 @@ def check_leader_is_connectable(config: Config) -> None:
 class EtcdMemberRequests:
     """Serves `change_etcd_members` on the leader."""
 
-    _config: Config
+    _state: ConsensusState
     _nodes: KnownNodes
     _prober: NodeProber
     _member_changes: MemberChanges
 
     def serve(self, core: Core, op: ChangeEtcdMembersOp, now: int) -> MemberChangeProgress | ChangeMembersOp:
         """Return the progress of a change of the table, or the native request that changes the Raft member."""
-        if not etcd_members.can_store_rows(core.configuration, self._member_changes.feature_level):
+        if not etcd_members.can_store_rows(core.configuration, self._state.feature_level):
             raise NoLeader(LEADER_NOT_READY_MESSAGE)
         if core.is_changing_membership and op.action != "transfer":
             # The newest configuration may still be lost, so no result may depend on it.
@@ -104,8 +105,8 @@ class EtcdMemberRequests:
     ) -> MemberChangeProgress:
         reservation = EtcdMember(op.member_id, peer_urls=tuple(sorted(op.peer_urls)), joins_as_learner=op.learner)
         _check_peer_urls(core, reservation)
-        check_leader_is_connectable(self._config)
-        if op.learner and 0 < self._config.etcd_max_learners <= sum(member["is_learner"] for member in members):
+        check_leader_is_connectable(self._state.config)
+        if op.learner and 0 < self._state.config.etcd_max_learners <= sum(member["is_learner"] for member in members):
             raise Rejected(cluster_operations.TOO_MANY_LEARNERS)
         if len(core.configuration.reservations) >= RESERVATIONS_MAX:
             raise Rejected(cluster_operations.TOO_MANY_RESERVATIONS)

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import NoLeader
-from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
 from danube_raft.raft.read_index import NOT_LEADER
@@ -30,26 +30,24 @@ Origin = tuple[int, int, int]
 """(node ID, boot epoch, batch seq). A `ReadId` has the same layout. Both stay plain tuples, as on the wire."""
 
 
-class Forwarding:
+class Forwarding(Collaborator):
     """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer.
     `serve_member_request` serves a membership request and returns a code and a result.
     """
 
     def __init__(
-        self,
-        identity: Identity,
-        kv_outbox: list[local.Message],
-        send: Callable[[int, peer.Message], None],
-        wall_clock_ms: Callable[[], int],
-        serve_member_request: Callable[[Core, WireArray, int], tuple[int, Any]],
+        self, state: ConsensusState, serve_member_request: Callable[[Core, WireArray, int], tuple[int, Any]]
     ) -> None:
-        self._node_id = identity.node_id
-        self._own_id_and_epoch = (identity.node_id, identity.boot_epoch)
-        self._kv_outbox = kv_outbox
-        self._send = send
-        self._wall_clock_ms = wall_clock_ms
+        self.local_messages = dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._on_kv_message)
+        requests = (peer.ForwardBatch, peer.ForwardReadIndex, peer.AskLeader)
+        replies = (peer.ForwardRejected, peer.ForwardReadReply, peer.LeaderReply)
+        self.member_messages = dict.fromkeys((*requests, *replies), self._on_peer_message)
+        self._state = state
+        self._node_id = state.identity.node_id
+        self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
+        self._kv_outbox = state.kv_outbox
+        self._send = state.send
         self._serve_member_request = serve_member_request
         self.batches: list[tuple[Origin, bytes]] = []
         """The batches held until the end of the event-loop iteration."""
@@ -59,8 +57,9 @@ class Forwarding:
         self._last_epoch_and_seq_by_node: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
 
-    def on_kv_message(self, core: Core | None, message: local.Message, now: int) -> None:
+    def _on_kv_message(self, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
+        core = self._state.core
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
             self.batches.append(((*self._own_id_and_epoch, message.seq), message.payload))
@@ -85,7 +84,7 @@ class Forwarding:
 
     # ---------------------------------------------------------------- peers
 
-    def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+    def _on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
         sender_id_and_epoch = (header.sender, header.boot_epoch)
         if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_id_and_epoch:
@@ -149,7 +148,7 @@ class Forwarding:
             self._last_epoch_and_seq_by_node.clear()
         if (boot_epoch, seq) <= self._last_epoch_and_seq_by_node.get(node_id, (0, 0)):
             return
-        rejection = core.propose(origin, payload, self._wall_clock_ms(), now)
+        rejection = core.propose(origin, payload, self._state.wall_clock_ms(), now)
         if rejection is None:
             self._last_epoch_and_seq_by_node[node_id] = (boot_epoch, seq)
         else:

@@ -19,10 +19,9 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
-from danube_raft.config import Config
 from danube_raft.errors import HistoryConflict
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.handler import LOG
 from danube_raft.raft.core import Core
@@ -40,8 +39,8 @@ def _unpack_log_outline(message: local.Outline | peer.CompareLog | peer.CompareL
     return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
 
 
-class HistoryCheck:
-    """The follower's side. `outbox` is the consensus outbox, and `send` sends a message to a peer.
+class HistoryCheck(Collaborator):
+    """The follower's side.
 
     `process_deferred` processes a deferred message. `on_check_restart` is called when the check starts over for a new
     leader.
@@ -49,16 +48,17 @@ class HistoryCheck:
 
     def __init__(
         self,
-        config: Config,
+        state: ConsensusState,
         boot_nonce: int,
-        outbox: list[tuple[str, Any]],
-        send: Callable[[int, peer.Message], None],
         process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
         on_check_restart: Callable[[], None],
     ) -> None:
-        self._config = config
-        self._outbox = outbox
-        self._send = send
+        self.local_messages = {local.Outline: self._on_outline, local.EntryCompared: self._on_entry_compared}
+        self.member_messages = {peer.CompareLogReply: self._on_reply}
+        self._state = state
+        self._config = state.config
+        self._outbox = state.outbox
+        self._send = state.send
         self._process_deferred_message = process_deferred
         self._on_check_restart = on_check_restart
         self._term = self._leader_id = self._leader_nonce = 0
@@ -76,8 +76,6 @@ class HistoryCheck:
         self._compared_entry_index = 0
         self.is_due = False
         """Whether `tick` has work to do."""
-        self.leader_term_starts = b""
-        """The packed term starts of the leader; empty if it has sent none."""
 
     def admit_message(
         self, core: Core, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
@@ -134,7 +132,7 @@ class HistoryCheck:
         self._deferred_messages.clear()
         self._compare_log_request, self._last_append_entries, self._retry_at = None, None, 0
         self._request_id += 1
-        self.leader_term_starts = b""
+        self._state.leader_term_starts = b""
         self._on_check_restart()
 
     def _is_check_pending(self, core: Core) -> bool:
@@ -168,9 +166,10 @@ class HistoryCheck:
         self._request_id += 1
         self._outbox.append((LOG, local.GetOutline(0, self._request_id, index)))
 
-    def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
+    def _on_outline(self, outline: local.Outline, now: int) -> None:
         """Send the outline of this node's log to the leader."""
-        if outline.id == self._request_id:
+        if not outline.follower_id and outline.id == self._request_id:
+            core = self._state.require_core()
             self._is_awaiting_log_writer = False
             self._compare_log_request = peer.CompareLog(
                 outline.id,
@@ -187,7 +186,7 @@ class HistoryCheck:
         self._retry_at = now + self._config.heartbeat_ms
         self._send(self._leader_id, request)
 
-    def on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
+    def _on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> bool:
         """Evaluate the leader's outline. Raises HistoryConflict."""
         request = self._compare_log_request
         if (
@@ -195,7 +194,7 @@ class HistoryCheck:
             or reply.id != request.id
             or not (self._is_from_current_leader(header, now) and self._is_check_pending(core))
         ):
-            return
+            return True
         own_outline, leader_outline = _unpack_log_outline(request), _unpack_log_outline(reply)
         if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
             raise HistoryConflict.at(conflict_index, self._leader_id)
@@ -203,8 +202,9 @@ class HistoryCheck:
         if 0 < last_common_index < request.index:
             self._request_log_outline(last_common_index)
         else:
-            self.leader_term_starts = reply.term_starts
+            self._state.leader_term_starts = reply.term_starts
             self._mark_check_passed(core, now)
+        return True
 
     # ---------------------------------------------------------------- comparing an entry with an old leader
 
@@ -226,13 +226,14 @@ class HistoryCheck:
         else:
             self._finish_check_or_request_resend(core, core.purged_index, now)
 
-    def on_entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
+    def _on_entry_compared(self, result: local.EntryCompared, now: int) -> None:
         """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
         if result.id != self._request_id:
             return
         self._is_awaiting_log_writer = False
         if result.differs:
             raise HistoryConflict.at(self._compared_entry_index, self._leader_id)
+        core = self._state.require_core()
         if self._is_check_pending(core):
             self._finish_check_or_request_resend(core, self._compared_entry_index, now)
 
@@ -254,14 +255,15 @@ class HistoryCheck:
             self._last_append_entries, self._retry_at = None, now + self._config.heartbeat_ms
 
 
-class HistoryResponder:
+class HistoryResponder(Collaborator):
     """The leader's side: responds to each CompareLog with its log outline, and records conflicts in `data_losses`."""
 
-    def __init__(
-        self, outbox: list[tuple[str, Any]], send: Callable[[int, peer.Message], None], data_losses: DataLosses
-    ) -> None:
-        self._outbox = outbox
-        self._send = send
+    def __init__(self, state: ConsensusState, data_losses: DataLosses) -> None:
+        self.local_messages = {local.Outline: self._on_outline}
+        self.member_messages = {peer.CompareLog: self._on_request}
+        self._state = state
+        self._outbox = state.outbox
+        self._send = state.send
         self._data_losses = data_losses
         self._pending_requests: dict[int, tuple[int, peer.CompareLog]] = {}
         """By follower: the term and the request that is waiting for the log-writer."""
@@ -271,7 +273,7 @@ class HistoryResponder:
         """Whether a follower is waiting for the log-writer of this node."""
         return bool(self._pending_requests)
 
-    def on_request(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
+    def _on_request(self, core: Core, header: peer.Header, request: peer.CompareLog, now: int) -> bool:  # noqa: ARG002
         """Request the outline from the log-writer, which has received the no-op before any follower could."""
         pending_request = (core.term, request)
         if (
@@ -281,13 +283,15 @@ class HistoryResponder:
         ):
             self._pending_requests[header.sender] = pending_request
             self._outbox.append((LOG, local.GetOutline(header.sender, request.id, request.index)))
+        return True
 
-    def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
+    def _on_outline(self, outline: local.Outline, now: int) -> None:
         """Send the outline to the follower that requested it."""
         term, request = self._pending_requests.get(outline.follower_id, (0, None))
         if request is None or request.id != outline.id:
             return
         del self._pending_requests[outline.follower_id]
+        core = self._state.require_core()
         if core.role != "leader" or term != core.term:
             return
         conflict_index = find_conflict(

@@ -19,14 +19,13 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from danube_raft.config import NEVER, Config
-from danube_raft.node.boot import Identity
-from danube_raft.node.handler import FromPeer, SetPeers
+from danube_raft.config import NEVER
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.handler import LINKS, FromPeer, SetPeers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
-from danube_raft.wire.credentials import NodeKeys
-from danube_raft.wire.entry import BootstrapRecord, Configuration, Member, unpack_configuration
-from danube_raft.wire.status import MemberStatus
+from danube_raft.wire.entry import Configuration, Member, unpack_configuration
+from danube_raft.wire.status import ConsensusStatus, MemberStatus
 
 FORMER_MEMBER_LINK_TTL_MS = 5_000
 """How long the link to a former member stays open, so that the last messages can inform it of its removal."""
@@ -50,16 +49,16 @@ class RemoteConfiguration(NamedTuple):
     configuration: Configuration
 
 
-class KnownNodes:
+class KnownNodes(Collaborator):
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
-    def __init__(
-        self, config: Config, identity: Identity, bootstrap_record: BootstrapRecord | None, keys: NodeKeys | None = None
-    ) -> None:
+    def __init__(self, state: ConsensusState) -> None:
+        keys, bootstrap_record = state.boot.keys, state.boot.bootstrap_record
         self._joining_node_public_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
-        self._config = config
-        self._identity = identity
+        self._config = state.config
+        self._identity = state.identity
+        self._outbox = state.outbox
         self._bootstrap_configuration = (
             Configuration() if bootstrap_record is None else unpack_configuration(bootstrap_record.configuration)
         )
@@ -91,10 +90,11 @@ class KnownNodes:
 
     # ---------------------------------------------------------------- identities and addresses
 
-    def update_configuration(self, configuration: Configuration) -> None:
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:
         self.configuration = configuration if configuration.members else self._bootstrap_configuration
         self._node_id_by_address.clear()
         self._have_peers_changed = True
+        self.housekeep(core, now)
 
     def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
         """Record a committed configuration reported by the node at `address`.
@@ -177,8 +177,8 @@ class KnownNodes:
             self._joining_members = joining_members
             self._have_peers_changed = True
 
-    def take_peer_update(self, core: Core, now: int) -> SetPeers | None:
-        """The peers for the links, if any address has changed."""
+    def housekeep(self, core: Core, now: int) -> None:
+        """Send the peers to the links if any address has changed."""
         committed_index, _ = core.committed_configuration
         if 0 < self.remote_configuration.entry_index <= committed_index:
             self.remote_configuration = RemoteConfiguration(0, Configuration())
@@ -188,7 +188,7 @@ class KnownNodes:
             self._revert_unconfirmed_addresses(self._ids_with_unconfirmed_address - {core.leader_id})
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
         if not self._have_peers_changed and not expired_ids:
-            return None
+            return
         self._have_peers_changed = False
         members = (*self.remote_configuration.configuration.members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
@@ -207,12 +207,11 @@ class KnownNodes:
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
-        if addresses == self.addresses:
-            return None
-        self.addresses = addresses
-        return SetPeers(tuple(addresses.items()))
+        if addresses != self.addresses:
+            self.addresses = addresses
+            self._outbox.append((LINKS, SetPeers(tuple(addresses.items()))))
 
-    def next_timer(self) -> int:
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
         """When the link to a former member closes."""
         return min([expires_at for _, expires_at in self._former_members.values()], default=NEVER)
 
@@ -336,6 +335,15 @@ class KnownNodes:
             return ""
         return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
 
+    def report(self, core: Core, now: int) -> ConsensusStatus:
+        # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
+        is_following_leader = core.leader_id not in (0, self._identity.node_id)
+        return {
+            "missing": "" if is_following_leader else self.describe_silent_members(now),
+            "lost": "" if is_following_leader else self.describe_data_loss(),
+            "members": self.member_statuses(core, now),
+        }
+
     def member_statuses(self, core: Core, now: int) -> list[MemberStatus]:
         """One row per member, for `status` and `members`."""
         return [self._member_status(core, member, now) for member in core.configuration.members]
@@ -366,24 +374,26 @@ LOG_INTERVAL_MS = 10_000
 log = logging.getLogger("danube_raft.consensus")
 
 
-class LeaderlessLogger:
+class LeaderlessLogger(Collaborator):
     """Logs the members that a leaderless node is waiting for.
 
     The first line follows after `FIRST_LOG_DELAY_MS` without a leader, the next ones every `LOG_INTERVAL_MS`.
-    `next_warning_at` is when the next one is due; NEVER while there is a leader.
     """
 
     def __init__(self, nodes: KnownNodes) -> None:
-        self.next_warning_at = NEVER
+        self._next_warning_at = NEVER
         self._nodes = nodes
 
-    def tick(self, core: Core, now: int) -> None:
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return self._next_warning_at
+
+    def housekeep(self, core: Core, now: int) -> None:
         if core.leader_id:
-            self.next_warning_at = NEVER
-        elif self.next_warning_at == NEVER:
-            self.next_warning_at = now + FIRST_LOG_DELAY_MS
-        elif now >= self.next_warning_at:
-            self.next_warning_at = now + LOG_INTERVAL_MS
+            self._next_warning_at = NEVER
+        elif self._next_warning_at == NEVER:
+            self._next_warning_at = now + FIRST_LOG_DELAY_MS
+        elif now >= self._next_warning_at:
+            self._next_warning_at = now + LOG_INTERVAL_MS
             silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
             reason = f"waiting for {silent_members} to respond" if silent_members else "an election is in progress"
             log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

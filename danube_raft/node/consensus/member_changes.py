@@ -17,15 +17,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 
-from danube_raft.config import NEVER, Config, are_member_addresses, is_address
+from danube_raft.config import NEVER, are_member_addresses, is_address
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus import etcd_members
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.prober import NodeProber
+from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.transfer import TRANSFERRING
@@ -89,32 +90,36 @@ class JoiningNode:
         ]
 
 
-class MemberChanges:
+class MemberChanges(Collaborator):
     """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
 
-    def __init__(
-        self,
-        config: Config,
-        has_cluster_key: bool,
-        nodes: KnownNodes,
-        prober: NodeProber,
-        send: Callable[[int, peer.Message], None],
-        wall_clock_ms: Callable[[], int],
-    ) -> None:
-        self._config = config
-        self._has_cluster_key = has_cluster_key
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber) -> None:
+        self.non_member_messages = {peer.Join: self._on_peer_join}
+        self._state = state
+        self._config = state.config
+        self._has_cluster_key = state.boot.keys is not None
         self._nodes = nodes
         self._prober = prober
-        self._send = send
-        self._wall_clock_ms = wall_clock_ms
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
         self.joining_nodes: dict[int, JoiningNode] = {}
-        self.feature_level = 1
-        """The cluster's feature level."""
         self._catch_up_check_at = NEVER
 
     # ---------------------------------------------------------------- joining nodes
+
+    def _on_peer_join(self, incoming: FromPeer, join: peer.Join, now: int) -> bool:
+        identity, header, core = self._state.identity, incoming.header, self._state.core
+        is_for_this_node = (header.cluster_id, header.receiver) == (identity.cluster_id, identity.node_id)
+        # Node ID 0 means "no node", so a vote for it would be indistinguishable from not having voted.
+        if (
+            core is None
+            or not (is_for_this_node and header.sender)
+            or not (core.configuration.member(header.sender) is None or self._nodes.is_authenticated(incoming))
+        ):
+            return False
+        self._state.housekeeping_due_at = now
+        self.on_join(core, header.sender, header.boot_epoch, join, now)
+        return True
 
     def on_join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
         """Process a Join from a node that is not yet a member, or from a member whose address has changed."""
@@ -126,7 +131,7 @@ class MemberChanges:
             log.error("%s", self._nodes.describe_cloned_nodes(sender), extra={"fields": {"peer": sender}})
             if core.role == "leader":
                 # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
-                self._send(sender, peer.LaterBoot(boot_epoch + 1))
+                self._state.send(sender, peer.LaterBoot(boot_epoch + 1))
                 return
         if core.role != "leader" or join.kind not in (VOTER, LEARNER) or not etcd_members.has_valid_attributes(join):
             return
@@ -153,7 +158,7 @@ class MemberChanges:
             node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.last_index, now)
             self._connect_joining_nodes()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
-        # before `tick` has seen the change.
+        # before `steer` has seen the change.
         core.set_joining(sender, now)
         node.last_join_at, node.join = now, join
         self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
@@ -177,12 +182,12 @@ class MemberChanges:
         responder = None if probe_result is None else probe_result.info
         return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
 
-    def tick(self, core: Core, now: int) -> None:
+    def steer(self, core: Core, now: int) -> None:
         """Admit the joining nodes that have caught up."""
         if now < self._catch_up_check_at:
             return
         self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
-        required_level = max(self.feature_level, features.ETCD_MEMBERS if core.configuration.etcd_members else 1)
+        required_level = max(self._state.feature_level, features.ETCD_MEMBERS if core.configuration.etcd_members else 1)
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)
@@ -212,7 +217,7 @@ class MemberChanges:
         if not self.joining_nodes:
             self._catch_up_check_at = NEVER
 
-    def next_timer(self) -> int:
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
         return self._catch_up_check_at
 
     def _connect_joining_nodes(self) -> None:
@@ -235,7 +240,7 @@ class MemberChanges:
         elif reservation := find_reservation(core.configuration, new_member.raft_addr):
             new_member = new_member._replace(kind=LEARNER if reservation.joins_as_learner else VOTER)
         rows = None
-        if etcd_members.can_store_rows(core.configuration, self.feature_level):
+        if etcd_members.can_store_rows(core.configuration, self._state.feature_level):
             rows = etcd_members.rows_after_join(core.configuration, new_member.node_id, node.join, replaced_members)
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
@@ -261,7 +266,7 @@ class MemberChanges:
         configuration = core.configuration
         new_member = old_member._replace(raft_addr=join.raft_addr, client_addr=join.client_addr)
         rows = configuration.etcd_members
-        if etcd_members.can_store_rows(configuration, self.feature_level):
+        if etcd_members.can_store_rows(configuration, self._state.feature_level):
             rows = etcd_members.rows_after_publication(configuration, old_member, join)
         if (new_member, rows) == (old_member, configuration.etcd_members) or core.is_changing_membership:
             return
@@ -290,7 +295,7 @@ class MemberChanges:
         """
         if not force:
             self._check_quorum_reachable(core, members, now)
-        wall_ms = self._wall_clock_ms()
+        wall_ms = self._state.wall_clock_ms()
         change_records = [change._replace(wall_ms=wall_ms) for change in change_records]
         membership_history = (*core.configuration.history, *change_records)[-MAX_MEMBER_HISTORY:]
         node_ids = {0, *[member.node_id for member in members]}

@@ -9,10 +9,11 @@ A request that is rejected has had no effect. Neither has an `add` whose reply h
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from danube_raft.config import Config, is_address
+from danube_raft.config import is_address
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import (
     DanubeRaftError,
@@ -23,7 +24,7 @@ from danube_raft.errors import (
     NoLeader,
     Rejected,
 )
-from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.etcd_member_requests import (
     WAITING_FOR_CATCH_UP_MESSAGE,
     WAITING_FOR_COMMIT_MESSAGE,
@@ -37,7 +38,7 @@ from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber, Prob
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
-from danube_raft.wire import peer
+from danube_raft.wire import local, peer
 from danube_raft.wire.cluster_operations import (
     ChangeEtcdMembersOp,
     ChangeMembersOp,
@@ -64,21 +65,38 @@ NOT_A_MEMBER_MESSAGE = "{node} is not a member; `danube-raft members` lists the 
 
 
 @dataclass
-class MemberRequests:
+class MemberRequests(Collaborator):
     """Serves membership requests. Requests for a change succeed only on the leader."""
 
-    _config: Config
-    _identity: Identity
+    _state: ConsensusState
     _nodes: KnownNodes
     _prober: NodeProber
     _member_changes: MemberChanges
     _snapshot_coordinator: SnapshotCoordinator
+    _on_leader_transfer: Callable[[str, int], None]
+    """Called with the reason for a transfer."""
 
     def __post_init__(self) -> None:
-        self._etcd_member_requests = EtcdMemberRequests(self._config, self._nodes, self._prober, self._member_changes)
+        self.local_messages = {local.TransferLeadership: self._on_shutdown_transfer}
+        self._etcd_member_requests = EtcdMemberRequests(self._state, self._nodes, self._prober, self._member_changes)
+
+    def _on_shutdown_transfer(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
+        core = self._state.core
+        has_transfer_started = core is not None and core.transfer_leadership(0, now) is None
+        if has_transfer_started:
+            self._on_leader_transfer("because it is shutting down", now)
+        self._state.kv_outbox.append(local.TransferLeadershipReply(has_transfer_started))
 
     def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
+        self._state.housekeeping_due_at = now
+        previous_transfer_target = core.transfer_target
+        response = self._build_response(core, request, now)
+        if core.transfer_target != previous_transfer_target:
+            self._on_leader_transfer("at an operator's request", now)
+        return response
+
+    def _build_response(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         try:
             op = _parse_request(request)
             if isinstance(op, ChangeMembersOp | ChangeEtcdMembersOp):
@@ -139,7 +157,7 @@ class MemberRequests:
                 member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
             )
         lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
-        if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
+        if action == "promote" and lag_entries > self._state.config.snapshot_tail_entries:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_member_kind is not None:
@@ -156,11 +174,11 @@ class MemberRequests:
             member = self._find_member(core, node)
             if member is None:
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
-            if member.node_id == self._identity.node_id:
+            if member.node_id == self._state.identity.node_id:
                 return build_progress(member.node_id, member.raft_addr, "")
         rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
         if rejection is not None and rejection.reason == TRANSFERRING:
-            if self._identity.node_id not in core.configuration.voters:
+            if self._state.identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
             target_name = self._nodes.describe_node(rejection.hint)
             raise MembersChanging(
@@ -200,9 +218,9 @@ class MemberRequests:
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
-        check_leader_is_connectable(self._config)
+        check_leader_is_connectable(self._state.config)
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
-        addresses.pop(self._config.raft_address, None)
+        addresses.pop(self._state.config.raft_address, None)
         replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
         recent_probe_results = {
             candidate: result
@@ -214,9 +232,9 @@ class MemberRequests:
         new_node_info = self._validate_new_node(address, recent_probe_results.pop(address))
         self._check_seeds(new_node_info, recent_probe_results)
         self._member_changes.invited_addresses[new_node_info.node_id] = address
-        if new_node_info.cluster_id != self._identity.cluster_id:
+        if new_node_info.cluster_id != self._state.identity.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
-            invitation = peer.Invite(self._identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
+            invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._prober.send(address, new_node_info.node_id, invitation)
         return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
@@ -265,7 +283,7 @@ class MemberRequests:
                 f"the listener at {address} is not a Raft port; if it is a node's client port, use that node's "
                 "raft_advertise address instead"
             )
-        if info.cluster_id not in (0, self._identity.cluster_id):
+        if info.cluster_id not in (0, self._state.identity.cluster_id):
             raise MemberExists(
                 f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
                 "move its data directory away, restart it, then add it"
@@ -274,7 +292,10 @@ class MemberRequests:
 
     def _check_seeds(self, new_node: peer.NodeInfo, member_probe_results: dict[str, ProbeResult]) -> None:
         """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
-        seeds = {self._config.raft_address: self._config.seed_nodes, new_node.raft_addr: new_node.seed_nodes}
+        seeds = {
+            self._state.config.raft_address: self._state.config.seed_nodes,
+            new_node.raft_addr: new_node.seed_nodes,
+        }
         seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
         for address, seed_addresses in seeds.items():
             if not set(seed_addresses) - {address}:

@@ -12,36 +12,46 @@ the lowest one in heartbeats, and each kv-server rejects growth beyond it (`kv_s
 
 from __future__ import annotations
 
+from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.raft.core import Core
 from danube_raft.raft.state import UNKNOWN_CLUSTER_MEMORY, ClusterMemory
+from danube_raft.wire import peer
 from danube_raft.wire.local import MemoryCapacity
 
 REPORT_LIFETIME_MS = 10_000
 
 
-class MemoryCapacities:
+class MemoryCapacities(Collaborator):
     """The memory capacities that this node and its peers have reported."""
 
     def __init__(self, node_id: int) -> None:
+        self.local_messages = {MemoryCapacity: self._on_own_report}
+        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
         self._node_id = node_id
-        self.own_report = MemoryCapacity(0, 0)
+        self._own_report = MemoryCapacity(0, 0)
         """The last report of this node's kv-server."""
         self._capacity_and_expiry_by_peer: dict[int, tuple[int, int]] = {}
 
-    def record_peer_capacity(self, node_id: int, capacity_bytes: int, now: int) -> None:
+    def _on_own_report(self, message: MemoryCapacity, now: int) -> None:  # noqa: ARG002
+        self._own_report = message
+
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
+        self._record_peer_capacity(header.sender, reply.memory_capacity_bytes, now)
+
+    def _record_peer_capacity(self, node_id: int, capacity_bytes: int, now: int) -> None:
         """Record a peer's capacity. 0 means that the peer has not measured it."""
         if capacity_bytes > 0 and node_id != self._node_id:
             self._capacity_and_expiry_by_peer[node_id] = (capacity_bytes, now + REPORT_LIFETIME_MS)
 
-    def tick(self, core: Core, now: int) -> None:
+    def steer(self, core: Core, now: int) -> None:
         """Update the capacities that `core` sends to the other nodes."""
-        core.memory_capacity_bytes = self.own_report.capacity_bytes
+        core.memory_capacity_bytes = self._own_report.capacity_bytes
         if core.role == "leader":
             core.cluster_memory = self._find_lowest_capacity(core, now)
         elif core.leader_id:
             # If this node becomes the leader, the capacity applies until its owner reports again.
             self._capacity_and_expiry_by_peer.clear()
-            self.record_peer_capacity(core.cluster_memory.node_id, core.cluster_memory.capacity_bytes, now)
+            self._record_peer_capacity(core.cluster_memory.node_id, core.cluster_memory.capacity_bytes, now)
 
     def _find_lowest_capacity(self, core: Core, now: int) -> ClusterMemory:
         voters = core.configuration.voters
@@ -50,9 +60,9 @@ class MemoryCapacities:
             for node_id, (capacity_bytes, expires_at) in self._capacity_and_expiry_by_peer.items()
             if now < expires_at and node_id in voters
         ]
-        if self.own_report.capacity_bytes:
-            capacities.append((self.own_report.capacity_bytes, self._node_id))
+        if self._own_report.capacity_bytes:
+            capacities.append((self._own_report.capacity_bytes, self._node_id))
         if not capacities:
             return UNKNOWN_CLUSTER_MEMORY
         capacity_bytes, node_id = min(capacities)
-        return ClusterMemory(capacity_bytes, node_id, self.own_report.state_bytes >= capacity_bytes)
+        return ClusterMemory(capacity_bytes, node_id, self._own_report.state_bytes >= capacity_bytes)

@@ -4,37 +4,53 @@
     kv-server <-PackedReport-- consensus <---ReportReply--- consensus <-PackedReport-- kv-server
 
 The relay has no state and needs no leader. Any message may be lost, because the requesting kv-server retries.
+It also gives the local kv-server this process's part of its own status and diagnostics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
-from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import KV
+from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import ORIGIN_NODE_ID, ORIGIN_SEQ
+from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 
-class ReportRelay:
-    """`send` sends a message to a peer. `read_consensus_part` returns this process's part of the named report."""
+class ReportRelay(Collaborator):
+    """`read_status` and `read_diagnostics` return this process's part of these reports."""
 
     def __init__(
         self,
-        identity: Identity,
-        outbox: list[tuple[str, Any]],
-        send: Callable[[int, peer.Message], None],
-        read_consensus_part: Callable[[str, int], Mapping[str, object]],
+        state: ConsensusState,
+        read_status: Callable[[int], ConsensusStatus],
+        read_diagnostics: Callable[[int], ConsensusDiagnostics],
     ) -> None:
-        self._node_id = identity.node_id
-        self._own_id_and_epoch = (identity.node_id, identity.boot_epoch)
-        self._outbox = outbox
-        self._send = send
-        self._read_consensus_part = read_consensus_part
+        self.local_messages = {
+            local.StatusRequest: self._on_status_request,
+            local.FetchReport: self._on_kv_message,
+            local.PackedReport: self._on_kv_message,
+        }
+        self.member_messages = dict.fromkeys((peer.ReportRequest, peer.ReportReply), self._on_peer_message)
+        self._state = state
+        self._node_id = state.identity.node_id
+        self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
+        self._outbox = state.outbox
+        self._send = state.send
+        self._read_status = read_status
+        self._read_diagnostics = read_diagnostics
 
-    def on_kv_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:
+    def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
+        # Respond immediately: a status report needs neither the log nor the state.
+        status = self._read_diagnostics(now) if message.diagnostics else self._read_status(now)
+        self._outbox.append((KV, local.StatusReply(message.id, status)))
+
+    def _on_kv_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:
         """Pass on a request or a reply of the local kv-server."""
+        if self._state.core is None:
+            return
         if isinstance(message, local.PackedReport):
             requester_id = message.id[ORIGIN_NODE_ID]
             if requester_id == self._node_id:
@@ -48,8 +64,10 @@ class ReportRelay:
         else:
             self._send(message.node_id, request)
 
-    def on_peer_message(self, header: peer.Header, message: peer.Message, now: int) -> bool:
-        """Pass a peer's request or reply to the kv-server. Returns False for any other message."""
+    def _on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:  # noqa: ARG002
+        """Pass a peer's request or reply to the kv-server."""
+        if not self._state.is_kv_state_loaded:
+            return False
         if isinstance(message, peer.ReportRequest) and message.id[:ORIGIN_SEQ] == (header.sender, header.boot_epoch):
             self._build_report(message, now)
         elif isinstance(message, peer.ReportReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
@@ -59,4 +77,5 @@ class ReportRelay:
         return True
 
     def _build_report(self, request: peer.ReportRequest, now: int) -> None:
-        self._outbox.append((KV, local.BuildReport(*request, self._read_consensus_part(request.report, now))))
+        consensus_part = self._read_diagnostics(now) if request.report == "diagnostics" else self._read_status(now)
+        self._outbox.append((KV, local.BuildReport(*request, consensus_part)))

@@ -20,10 +20,11 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.snapshot_receiver import SnapshotReceiver
 from danube_raft.node.consensus.snapshot_sender import SnapshotSender
 from danube_raft.node.handler import KV, LOG
@@ -32,6 +33,7 @@ from danube_raft.storage.snapshot_store import NEWER_SNAPSHOT_MESSAGE, NO_SNAPSH
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
 from danube_raft.wire.local import SnapshotDone
+from danube_raft.wire.status import ConsensusStatus
 
 SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
 SOLE_VOTER_DIVERGED_MESSAGE = (
@@ -42,25 +44,25 @@ SOLE_VOTER_DIVERGED_MESSAGE = (
 log = logging.getLogger("danube_raft.snapshots")
 
 
-class SnapshotCoordinator:
-    """Routes all snapshot messages within the consensus process.
+class SnapshotCoordinator(Collaborator):
+    """Routes all snapshot messages within the consensus process. `describe_node` returns a peer's display name."""
 
-    `outbox` is the consensus outbox. `send` sends a message to a peer in the current term. `describe_node` returns a
-    peer's display name.
-    """
-
-    def __init__(
-        self,
-        config: Config,
-        outbox: list[tuple[str, Any]],
-        send: Callable[[int, peer.Message], None],
-        describe_node: Callable[[int], str],
-    ) -> None:
-        self._outbox = outbox
-        self._send = send
-        self._log_retention = Retention(config)
+    def __init__(self, state: ConsensusState, describe_node: Callable[[int], str]) -> None:
+        kv_messages = (local.SnapshotsFound, local.SnapshotDone, local.SnapshotUnusable, local.GetChain)
+        self.local_messages = {
+            **dict.fromkeys(kv_messages, self._on_kv_message),
+            **dict.fromkeys((local.Chain, local.Chunk, local.ChunkStaged), self._on_log_message),
+            local.Durable: self._on_durable,
+        }
+        self.member_messages = dict.fromkeys(
+            (peer.SnapshotChunk, peer.SnapshotChunkReply, peer.AskSnapshot), self._on_peer_message
+        )
+        self._state = state
+        self._outbox = state.outbox
+        self._send = state.send
+        self._log_retention = Retention(state.config)
         self.record_committed = self._log_retention.record_committed
-        self._sender = SnapshotSender(config, outbox, send, describe_node)
+        self._sender = SnapshotSender(state.config, state.outbox, state.send, describe_node)
         self.bytes_left_to_send = self._sender.bytes_left_to_send
         self.on_send_failed = self._sender.on_send_failed
         self._receiver = SnapshotReceiver(describe_node)
@@ -76,18 +78,17 @@ class SnapshotCoordinator:
         self._log_pin_index: int | None = None
 
     @property
-    def newest_index(self) -> int:
+    def _newest_index(self) -> int:
         """Last index of this node's newest snapshot; 0: it has none."""
         newest_snapshot = self._log_retention.newest_snapshot
         return 0 if newest_snapshot is None else newest_snapshot.index
 
-    @property
-    def arriving_index(self) -> int:
-        """Last index of the snapshot that this node is receiving; 0: none."""
-        return self._receiver.arriving_index
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"snapshot_index": self._newest_index, "arriving_snapshot_index": self._receiver.arriving_index}
 
-    def tick(self, core: Core, is_kv_state_loaded: bool, leader_term_starts: bytes, now: int) -> None:
-        """Act on the messages received. The caller must already have taken and dispatched the core's output."""
+    def housekeep(self, core: Core, now: int) -> None:
+        """Act on the messages received."""
+        is_kv_state_loaded, leader_term_starts = self._state.is_kv_state_loaded, self._state.leader_term_starts
         self._choose_startup_snapshot(core)
         if not self._has_kv_state:
             self._load_or_request_snapshot(core, now)
@@ -105,7 +106,7 @@ class SnapshotCoordinator:
             self._purge_log(core, pinned_index, now)
 
     def is_idle(self, core: Core) -> bool:
-        """Whether `tick` has nothing to do."""
+        """Whether `housekeep` has nothing to do."""
         return not (
             core.needs_snapshot
             or self._should_purge_log
@@ -125,7 +126,8 @@ class SnapshotCoordinator:
 
     # ---------------------------------------------------------------- kv-server
 
-    def on_kv_message(self, core: Core | None, message: local.Message) -> None:
+    def _on_kv_message(self, message: local.Message, now: int) -> None:  # noqa: ARG002
+        core = self._state.core
         if isinstance(message, local.SnapshotsFound):
             self._has_received_snapshot_list = True
             self._local_snapshots = message
@@ -215,30 +217,32 @@ class SnapshotCoordinator:
 
     # ---------------------------------------------------------------- log-writer
 
-    def on_log_message(self, core: Core, message: local.Message, now: int) -> None:
+    def _on_log_message(self, message: local.Message, now: int) -> None:
         if isinstance(message, local.Chain):
             self._outbox.append((KV, message))
         elif isinstance(message, local.Chunk):
             self._sender.on_chunk_read(message, now)
         elif isinstance(message, local.ChunkStaged):
-            self._reply_to_leader(core, self._receiver.on_chunk_staged(message))
+            self._reply_to_leader(self._state.require_core(), self._receiver.on_chunk_staged(message))
 
-    def on_durable(self, core: Core) -> local.SnapshotInstalled | None:
-        """Handle a durable write. If it installed a snapshot, return the message that makes the kv-server load it.
+    def _on_durable(self, message: local.Durable, now: int) -> None:  # noqa: ARG002
+        """If the durable write installed a snapshot, send the message that makes the kv-server load it.
 
         The kv-server must receive that message after the entries committed before it, and before all later entries. A
         kv-server without a state receives no entries yet, so the message is sent to it directly.
         """
+        core = self._state.core
+        assert core is not None, "the core has issued that write"
         reply = self._receiver.finish_install(core)
         if reply is None:
-            return None
+            return
         self._log_retention.record_install(reply.index)
         self._reply_to_leader(core, reply)
         installed_snapshot = local.SnapshotInstalled(reply.index, reply.last_term)
         if self._has_kv_state:
-            return installed_snapshot
-        self._load_initial_snapshot(installed_snapshot)
-        return None
+            self._state.kv_outbox.append(installed_snapshot)
+        else:
+            self._load_initial_snapshot(installed_snapshot)
 
     def _reply_to_leader(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
         if reply is not None and core.leader_id and core.role == "follower":
@@ -260,8 +264,9 @@ class SnapshotCoordinator:
 
     # ---------------------------------------------------------------- peers
 
-    def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+    def _on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a chunk, a chunk reply or a snapshot request. Returns False if the message was rejected."""
+        self._state.housekeeping_due_at = now
         if header.term != core.term or not self._has_received_snapshot_list:
             return False
         if isinstance(message, peer.SnapshotChunkReply):
@@ -270,7 +275,7 @@ class SnapshotCoordinator:
         if isinstance(message, peer.AskSnapshot):
             if core.role == "leader":
                 self._sender.record_request(header.sender, message.index, now)
-                if self.newest_index < message.index:
+                if self._newest_index < message.index:
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)

@@ -1,5 +1,6 @@
 """A nearly full disk: detection, reporting, the commands that are rejected, and leadership transfer."""
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,7 @@ from stepped_node import SteppedNode
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
 from danube_raft.node.boot import Boot, Identity
+from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.disk_space import LEADER_TRANSFER_INTERVAL_MS, LEADER_TRANSFER_RETRY_MS, DiskSpace
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
@@ -42,7 +44,8 @@ def test_log_writer_measures_free_space_periodically():
 
 
 def make_disk_space(low_space_bytes=800):
-    return DiskSpace(replace(Config(), low_space_bytes=low_space_bytes), lambda reason, now: None)
+    boot = Boot(replace(Config(), low_space_bytes=low_space_bytes), Identity(1, 1, 1))
+    return DiskSpace(ConsensusState(boot, lambda: 0, Counter()), lambda reason, now: None)
 
 
 def test_low_space_threshold_has_hysteresis():
@@ -165,12 +168,12 @@ def test_follower_reports_leaders_low_space_to_kv_server():
     node.follow(1)
     for low in (True, False, True):
         node.receive_from_peer(1, peer.Heartbeat(0, 0, 0, low))
-        node.advance(node.handler._config.heartbeat_ms)
+        node.advance(node.handler._state.config.heartbeat_ms)
     assert low_space_updates(node) == [True, False, True]
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
     node.follow(3, term=3)
     node.receive(KV, local.StatusRequest(1))
-    assert not node.handler._core.leader_low_space, "a new leader reports its own disk space"
+    assert not node.handler._state.core.leader_low_space, "a new leader reports its own disk space"
 
 
 def test_follower_reports_low_space_in_heartbeat_replies():
