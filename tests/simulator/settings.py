@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.service import PER_CLIENT_QUOTA_DIVISOR
+from danube_raft.node.kv_server.queues import OWNER_SHARE_DIVISOR
 
 NODES_MAX = 7
 CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
@@ -41,7 +41,7 @@ DELETE_MAX_KEYS = 4
 """In simulations with async stores, a delete of more keys takes several revisions. Other workloads stay below it."""
 AUTH_ENABLED_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
-"""The number of clients that use the admin's access key, and therefore share its quota of waiting commands."""
+"""The number of clients that use the admin's access key, and therefore share its limit on waiting commands."""
 FIRST_FEATURE_CLIENT_NUMBER = 6_000
 """The number of the first client that uses level 2 features."""
 FEATURE_LEVEL_CLIENT_COUNT = 2
@@ -177,7 +177,7 @@ def choose_settings(options):
         settings = settings._replace(quota_changes=True)
     if random.Random(f"{options.seed}/keys").random() >= AUTH_ENABLED_CHANCE:
         return settings
-    max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * PER_CLIENT_QUOTA_DIVISOR)
+    max_waiting_commands = max(settings.config.waiting_max_commands, CLIENTS_PER_ADMIN_KEY * OWNER_SHARE_DIVISOR)
     return settings._replace(
         access_keys=True, config=replace(settings.config, waiting_max_commands=max_waiting_commands)
     )

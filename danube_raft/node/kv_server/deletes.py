@@ -28,9 +28,11 @@ from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import RESULT_STATUS_INDEX, Result, error_message
+from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
+from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.retention import effective_max_events
-from danube_raft.node.kv_server.service import PendingRequests, ProposalPacer, Quota, Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
@@ -135,7 +137,7 @@ class DeleteService(Service):
         self._max_unchunked_keys = replica.config.delete_max_keys
         self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
         self._pending_deletes: PendingRequests[LargeDelete] = PendingRequests(
-            Quota(replica.config, "{} large deletes are already pending; retry shortly")
+            QueueLimit(replica.config, "{} large deletes are already pending; retry shortly")
         )
         self._delete_queue: deque[LargeDelete] = deque()
         """The requests of `_pending_deletes` in processing order. May also contain completed requests."""

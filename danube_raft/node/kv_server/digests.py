@@ -34,8 +34,9 @@ from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
+from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.forked_job import (
     ABANDONED,
@@ -105,7 +106,7 @@ class DigestService(Service):
             start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes)
         )
         self._waiting_requests: PendingRequests[None] = PendingRequests(
-            Quota(replica.config, "{} digest requests are already pending; retry shortly")
+            QueueLimit(replica.config, "{} digest requests are already pending; retry shortly")
         )
         self._last_hashed_log_index = 0
         """Log index of the state that is being hashed, or was hashed last."""

@@ -35,21 +35,17 @@ from danube_raft.node.handler import (
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
 from danube_raft.node.kv_server.access import Access
-from danube_raft.node.kv_server.admin import (
-    EtcdUrlAnnouncer,
-    LeadershipService,
-    MemberService,
-    StatusService,
-    UsageService,
-)
 from danube_raft.node.kv_server.admission import Admission, AuthGuard
 from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
+from danube_raft.node.kv_server.etcd_url import EtcdUrlAnnouncer
 from danube_raft.node.kv_server.housekeeping import Housekeeping
+from danube_raft.node.kv_server.leadership import LeadershipService
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
 from danube_raft.node.kv_server.member_reports import MemberReportService
+from danube_raft.node.kv_server.members import MemberService
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
@@ -57,7 +53,9 @@ from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
+from danube_raft.node.kv_server.status import StatusService
 from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES
+from danube_raft.node.kv_server.usage_service import UsageService
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService

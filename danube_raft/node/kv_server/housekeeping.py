@@ -27,8 +27,9 @@ from collections.abc import Callable
 from danube_raft.config import MIB, NEVER
 from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
+from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
-from danube_raft.node.kv_server.service import ProposalPacer, Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp

@@ -12,8 +12,8 @@ from typing import TypeAlias, TypeVar
 
 from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import PrefixTable
+from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import PendingRequests, Quota
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import KEY
 
@@ -27,8 +27,8 @@ MAX_EVENT_LOOKUPS = 10_000
 class KeyWaiters(PendingRequests[K]):
     """Pending requests, each with the key prefixes that it waits on. Add requests with `wait`."""
 
-    def __init__(self, quota: Quota) -> None:
-        super().__init__(quota)
+    def __init__(self, limit: QueueLimit) -> None:
+        super().__init__(limit)
         self.scanned_revision = 0
         """The revision up to which events have been looked up."""
         self._waiter_ids_by_prefix: PrefixTable[int] = PrefixTable()

@@ -18,9 +18,10 @@ from danube_raft.kv.locks import MAX_LOCK_LIST_WORK_UNITS, list_held_locks, wait
 from danube_raft.kv.record import wire_bytes
 from danube_raft.kv.reserved import client_view
 from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
+from danube_raft.node.kv_server.queues import QueueLimit
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
 from danube_raft.wire.codec import WireArray
@@ -53,7 +54,7 @@ class LockService(Service):
         self._replica = replica
         self._write_service = write_service
         self._waiting_requests: KeyWaiters[int] = KeyWaiters(
-            Quota(replica.config, "{} lock requests are already pending; retry shortly")
+            QueueLimit(replica.config, "{} lock requests are already pending; retry shortly")
         )
         """Waiting requests, each with its fencing token."""
         self._index = LockIndex()

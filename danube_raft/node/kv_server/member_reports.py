@@ -12,9 +12,11 @@ from collections.abc import Mapping
 from typing import cast
 
 from danube_raft.errors import Timeout
-from danube_raft.node.kv_server.admin import StatusService, UsageService
+from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.status import StatusService
+from danube_raft.node.kv_server.usage_service import UsageService
 from danube_raft.wire import codec
 from danube_raft.wire.cluster_operations import MemberReportOp, MemberReportResult
 from danube_raft.wire.entry import ORIGIN_SEQ
@@ -35,7 +37,7 @@ class MemberReportService(Service):
         self._status_service = status_service
         self._usage_service = usage_service
         self._pending_requests: PendingRequests[FetchReport] = PendingRequests(
-            Quota(replica.config, "{} requests for reports are already pending; retry shortly")
+            QueueLimit(replica.config, "{} requests for reports are already pending; retry shortly")
         )
         self._request_ids = itertools.count(1)
         self._retry_at = 0

@@ -26,8 +26,9 @@ from typing import Final, NamedTuple
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
+from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_WAITING_FOR_REVISION, ClientRequest
-from danube_raft.node.kv_server.service import PendingRequests, Quota, Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import READ
@@ -79,7 +80,7 @@ class ReadQueue(Service):
         self._closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = self.waiting_bytes = 0
-        self.quota = Quota(config, "{} reads are already pending; retry shortly", self)
+        self.limit = QueueLimit(config, "{} reads are already pending; retry shortly", self)
         """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
@@ -99,13 +100,13 @@ class ReadQueue(Service):
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
         if self._requests_by_owner or self._is_budget_spent():
-            self.quota.check(request)
+            self.limit.check(request)
             self.add(request, read_handler)
         else:
             read_handler(request, now)
 
     def resume(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
-        """Like `serve`, for a request that has already passed the quota check. An error becomes its response."""
+        """Like `serve`, for a request that has already passed the queue limit. An error becomes its response."""
         if self._requests_by_owner or self._is_budget_spent():
             self.add(request, read_handler)
             return
@@ -115,7 +116,7 @@ class ReadQueue(Service):
             self._replica.reject(request, error)
 
     def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
-        """Queue a request without a quota check. It is served in this iteration if the budget allows."""
+        """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
         self._closed_connections.discard(request.envelope[0])
         self._requests_by_owner.setdefault(request.owner, deque()).append((request, read_handler))
         self.waiting_commands += 1
@@ -150,7 +151,7 @@ class ReadQueue(Service):
             self._requests_by_owner[owner] = requests
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self.quota.invalidate_owner_usage()
+        self.limit.invalidate_owner_usage()
         return request, read_handler
 
 
@@ -165,7 +166,7 @@ class ReadService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
-        self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.quota)
+        self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.limit)
         self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
         self._is_next_round_needed = False

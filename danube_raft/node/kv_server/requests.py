@@ -62,7 +62,7 @@ class ClientRequest(NamedTuple):
 
     @property
     def owner(self) -> str | bytes:
-        """The identity that quotas are charged to: the sender's public key, or the connection if there is none."""
+        """The identity that queue limits apply to: the sender's public key, or the connection if there is none."""
         return self.key or self.envelope[0]
 
     @property

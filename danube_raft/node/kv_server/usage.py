@@ -1,6 +1,6 @@
 """Load statistics of this node: requests and bytes by client and by key prefix, and the slowest requests.
 
-- Statistics are collected only while a client polls them (`admin.py`). Otherwise they add no cost to a request.
+- Statistics are collected only while a client polls them (`usage_service.py`). Otherwise they cost nothing.
 - A report covers the current and the previous window, that is, the last five to ten seconds.
 - Every table is bounded. Overflow is counted under a shorter prefix or in a catch-all row, so totals stay correct.
 - Counts are exact up to `EXACT_MESSAGES_PER_PERIOD` requests per second. Above that rate, they are estimated from a

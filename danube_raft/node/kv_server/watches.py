@@ -34,9 +34,10 @@ from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
+from danube_raft.node.kv_server.queues import QueueLimit
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.usage import RequestOrigin
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
@@ -129,7 +130,7 @@ class WatchService(Service):
         self._watches_notified_of_overflow: list[WatchKey] = []
         self._notify_overflow_at = NEVER
         self._pending_long_polls: KeyWaiters[int] = KeyWaiters(
-            Quota(replica.config, "{} watch polls are already pending; retry shortly")
+            QueueLimit(replica.config, "{} watch polls are already pending; retry shortly")
         )
         """Pending polls, each with the revision after which it waits for an event."""
         self._opened_watch_count = 0

@@ -36,6 +36,7 @@ from danube_raft.kv.transaction import estimate_visited_records
 from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
+from danube_raft.node.kv_server.queues import QueueLimit
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import (
     STAGE_APPLY,
@@ -44,7 +45,7 @@ from danube_raft.node.kv_server.requests import (
     ClientRequest,
     SlowRequestLog,
 )
-from danube_raft.node.kv_server.service import Quota, Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.codec import WireArray, as_named_tuple
@@ -131,7 +132,7 @@ class BatchQueue:
         """When to call `tick` next."""
         self.waiting_commands = 0
         self.waiting_bytes = 0
-        self._quota = Quota(config, "{} commands are already pending; retry shortly", self)
+        self._limit = QueueLimit(config, "{} commands are already pending; retry shortly", self)
         self._latency_histogram = Histogram()
         self._command_count_by_latency_ms: dict[int, int] = {}
         """Command counts by latency in ms, not yet added to `_latency_histogram`."""
@@ -167,12 +168,12 @@ class BatchQueue:
         if isinstance(waiter, ClientRequest):
             deadline = waiter.deadline
             # Fast path: most puts need only these two comparisons.
-            quota = self._quota
+            limit = self._limit
             if (
-                self.waiting_commands >= quota.max_commands_per_owner
-                or self.waiting_bytes + size > quota.max_bytes_per_owner
+                self.waiting_commands >= limit.max_commands_per_owner
+                or self.waiting_bytes + size > limit.max_bytes_per_owner
             ):
-                quota.check(waiter)
+                limit.check(waiter)
         if batch.size and batch.size + size > config.batch_max_bytes:
             self._close_batch()
             batch = self._open_batch
@@ -250,7 +251,7 @@ class BatchQueue:
         """Remove and return batch `seq`, whose entry is being applied. Returns None if it is no longer pending."""
         batch = self.pending.pop(seq, None)
         if batch is not None:
-            self._release_quota(len(batch.commands), batch.size)
+            self._release_queue_space(len(batch.commands), batch.size)
         return batch
 
     def snapshot_installed(self, seq: int, now: int) -> tuple[list[Batch], list[Propose]]:
@@ -261,7 +262,7 @@ class BatchQueue:
         """
         batches_in_snapshot = [self.pending.pop(batch_seq) for batch_seq in sorted(self.pending) if batch_seq <= seq]
         for batch in batches_in_snapshot:
-            self._release_quota(len(batch.commands), batch.size)
+            self._release_queue_space(len(batch.commands), batch.size)
         return batches_in_snapshot, list(self._repropose_pending(now))
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
@@ -294,10 +295,10 @@ class BatchQueue:
             if self._can_propose(now) and not _is_too_old_to_propose(batch, now):
                 yield self._propose(batch, now)
 
-    def _release_quota(self, command_count: int, size: int) -> None:
+    def _release_queue_space(self, command_count: int, size: int) -> None:
         self.waiting_commands -= command_count
         self.waiting_bytes -= size
-        self._quota.invalidate_owner_usage()
+        self._limit.invalidate_owner_usage()
         assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
 
     # ---------------------------------------------------------------- timers
@@ -317,7 +318,7 @@ class BatchQueue:
                     continue
             if _is_too_old_to_propose(batch, now):
                 del self.pending[seq]
-                self._release_quota(len(batch.commands), batch.size)
+                self._release_queue_space(len(batch.commands), batch.size)
                 continue
             retry_at = batch.proposed_at + self._config.propose_retry_ms
             if self._has_leader and now >= retry_at and self._can_propose(now):
@@ -362,7 +363,7 @@ class BatchQueue:
         batch.request_sizes = [batch.request_sizes[position] for position in remaining_positions]
         batch.waiters = [batch.waiters[position] for position in remaining_positions]
         batch.size -= removed_bytes
-        self._release_quota(len(positions), removed_bytes)
+        self._release_queue_space(len(positions), removed_bytes)
 
 
 def _trim_lease_page_for_old_clients(request: ClientRequest, page: LeaseListResult) -> LeaseListResult:
@@ -406,7 +407,7 @@ class WriteService(Service):
 
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
-        self._read_queue.quota.check(request, reserve=False)
+        self._read_queue.limit.check(request, reserve=False)
         op, mvcc_history = request.fields[OP], self._replica.machine.history
         estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp)) if op == TXN else None
         if estimated_visited_records is not None or op == "lease_list":

@@ -14,7 +14,7 @@ from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncerta
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
 from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, QUEUE_BYPASS_MAX_KEYS, DeleteChunks
-from danube_raft.node.kv_server.service import ProposalPacer
+from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch

@@ -8,7 +8,7 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.locks import INDEX_SWEEP_INTERVAL_MS, LockService
-from danube_raft.node.kv_server.service import Quota
+from danube_raft.node.kv_server.queues import QueueLimit
 
 LOCK_NAME = "/locks/a"
 
@@ -105,7 +105,7 @@ def test_delayed_duplicate_request_does_not_reacquire_released_lock(node):
 
 def test_lock_request_over_quota_after_its_key_is_written_fails_as_uncertain(node, monkeypatch):
     """The key is already in the queue. A client that saw a rejection would hold the lock unknowingly."""
-    monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
+    monkeypatch.setattr(QueueLimit, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
     assert node.call("lock", LOCK_NAME, 2, 10_000)[0] == Uncertain.code
     assert fencing_token(node, 2)
 

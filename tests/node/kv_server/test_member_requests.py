@@ -3,7 +3,7 @@
 from stepped_kv import SteppedKv
 
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.kv_server.admin import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
+from danube_raft.node.kv_server.members import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
 
 

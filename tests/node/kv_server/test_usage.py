@@ -11,7 +11,7 @@ from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
-from danube_raft.node.kv_server.admin import USAGE_IDLE_TIMEOUT_MS
+from danube_raft.node.kv_server.usage_service import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.limits import BACKUP_LEASE_ID
 
