@@ -37,6 +37,7 @@ LIST_KEYS = "lease_time_to_live", LEASE_ID, True
 credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=["access key", "certificate"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
 def test_released_levels_apply_a_log_as_the_release_does(version, tmp_path):
     try:
