@@ -42,6 +42,7 @@ PROCESS_PACKAGES = {"kv_server", "consensus", "log_writer", "bootstrap", "superv
 """These packages of `node/` never import each other. They exchange the messages of `wire/local.py`."""
 WIRING_MODULES = {"node/start.py", "node/wiring.py", "node/process.py"}
 CONTEXT_OWNERS = {
+    "node/etcd/node_link.py",
     "node/process.py",
     "node/wiring.py",
     "node/supervisor/supervisor.py",

@@ -13,6 +13,7 @@ etcd_urls.py     parses the URLs of the etcd port
 certificates.py  the TLS context of the etcd port
 peer_certificates.py  the TLS contexts of key delivery
 tls_policy.py    the permitted TLS versions and cipher suites
+x509.py          reads certificates and revocation lists
 addresses.py     parses `host:port`
 """
 

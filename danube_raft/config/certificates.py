@@ -7,8 +7,8 @@ from pathlib import Path
 
 from danube_raft.config.settings import Config
 from danube_raft.config.tls_policy import restrict_context
+from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
-from danube_raft.wire.x509 import parse_revoked_serials
 
 
 def server_context(config: Config) -> ssl.SSLContext:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from danube_raft.config.settings import Config
 from danube_raft.config.tls_policy import restrict_context
+from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL
-from danube_raft.wire.x509 import parse_revoked_serials
 
 _ANONYMOUS_CIPHERS = "AECDH-AES256-SHA:@SECLEVEL=0"
 """An ephemeral key exchange without certificates, which only TLS 1.2 has."""

@@ -2,7 +2,7 @@
 
 from stepped_node import ENVELOPE
 
-from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
+from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
 from danube_raft.wire.client import REPLY_REQUEST_ID
 
 

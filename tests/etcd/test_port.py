@@ -15,7 +15,7 @@ from danube_raft.config import Config
 from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.etcd import front, messages
-from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.gateway import post_json
 

@@ -6,8 +6,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
+from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
 from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
-from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY
 from tests.etcd.test_client_isolation import error_reply, set_window
 from tests.etcd.test_port import FakeLink, FakeNodeCall, call_with_watches, record, reply
 

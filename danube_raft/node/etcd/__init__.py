@@ -10,7 +10,7 @@
     txn.py        transactions
     watches/      the Watch service
     range_stream.py   a range, sent page by page
-    snapshot.py   snapshots in etcd's file format
+    snapshot.py, snapshot_export.py   snapshots in etcd's file format, and the child process that writes them
     health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
     unsupported.py    errors for unsupported calls, with alternatives
     records.py    shared conversions: headers, records, key ranges and errors
@@ -19,6 +19,7 @@
     front.py      routes requests, and tracks whether there is a leader
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
+    node_link.py, batch_window.py     the connection to the kv-server, and how long it holds writes to batch them
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor

@@ -31,10 +31,10 @@ from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
 from danube_raft.node.etcd.monitoring import serve_monitoring
+from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
-from danube_raft.node.transport.node_link import NodeLink
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp

@@ -19,6 +19,7 @@ from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.auto_tls import provide_certificate
 from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
 from danube_raft.node.etcd.monitoring import MAX_MONITORING_CONNECTIONS
+from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.records import HEADER_IDS, EtcdError
 from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
@@ -33,7 +34,6 @@ from danube_raft.node.transport.local_edge import (
     ipc_address,
     open_context,
 )
-from danube_raft.node.transport.node_link import NodeLink
 from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp

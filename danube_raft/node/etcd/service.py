@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, TypeAlias
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.users import NO_CREDENTIALS
+from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
@@ -30,7 +31,6 @@ from danube_raft.node.etcd.records import (
     translate_error,
 )
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
-from danube_raft.node.transport.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation

@@ -3,9 +3,9 @@
 1. A linearizable read makes the node apply every write that was acknowledged before the call. As in etcd, a node
    without a quorum serves the call too: if it has no leader for longer than a failover takes, it skips this step.
 2. The node takes a snapshot in its own format, which only admins may request.
-3. A child process converts that file (`node/conversion.py`). Its output is read only as fast as the client reads it.
+3. A child process converts that file (`snapshot_export.py`). Its output is read only as fast as the client reads it.
 
-The child holds a copy of the state, so one conversion runs at a time. The call of a client that stops reading fails.
+The child holds a copy of the state, so one export runs at a time. The call of a client that stops reading fails.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class SnapshotCalls:
     """The Snapshot calls of one port."""
 
     def __init__(self) -> None:
-        self._conversion_lock = asyncio.Lock()
+        self._export_lock = asyncio.Lock()
         self._call_count = 0
 
     def serve(self, call: Rpc, client: Client) -> None:
@@ -78,9 +78,9 @@ class SnapshotCalls:
             )
         self._call_count += 1
         try:
-            async with self._conversion_lock:
+            async with self._export_lock:
                 return messages.SnapshotResponse(
-                    blob=await _convert_and_send(await _await_snapshot_file(client, index), call)
+                    blob=await _export_and_send(await _await_snapshot_file(client, index), call)
                 )
         finally:
             self._call_count -= 1
@@ -139,35 +139,35 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     )
 
 
-async def _convert_and_send(file: Path, call: Rpc) -> bytes:
+async def _export_and_send(file: Path, call: Rpc) -> bytes:
     """Send the converted database, and return its SHA-256."""
-    command = sys.executable, "-P", "-m", "danube_raft.node.conversion", str(file), str(os.getpid())
+    command = sys.executable, "-P", "-m", "danube_raft.node.etcd.snapshot_export", str(file), str(os.getpid())
     pipe = asyncio.subprocess.PIPE
-    converter_process = await asyncio.create_subprocess_exec(
+    exporter = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
     )
-    assert converter_process.stdout is not None
+    assert exporter.stdout is not None
     try:
-        await _relay_to_client(converter_process.stdout, call)
-        return await converter_process.stdout.readexactly(SHA256_BYTES)
+        await _relay_to_client(exporter.stdout, call)
+        return await exporter.stdout.readexactly(SHA256_BYTES)
     except asyncio.IncompleteReadError:
-        _, stderr = await converter_process.communicate()
-        reason = stderr.decode(errors="replace").strip() or f"exit code {converter_process.returncode}"
+        _, stderr = await exporter.communicate()
+        reason = stderr.decode(errors="replace").strip() or f"exit code {exporter.returncode}"
         log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
         raise server_error(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
     finally:
         with suppress(ProcessLookupError):
-            converter_process.kill()
+            exporter.kill()
         # Waiting needs both pipes drained.
-        await converter_process.communicate()
+        await exporter.communicate()
 
 
-async def _relay_to_client(converter_output: asyncio.StreamReader, call: Rpc) -> None:
+async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> None:
     chunk_sent_event = asyncio.Event()
     call.exchange.on_sent = chunk_sent_event.set
-    remaining_bytes = int.from_bytes(await converter_output.readexactly(8))
+    remaining_bytes = int.from_bytes(await exporter_output.readexactly(8))
     while remaining_bytes:
-        blob = await converter_output.readexactly(min(remaining_bytes, RESPONSE_CHUNK_BYTES))
+        blob = await exporter_output.readexactly(min(remaining_bytes, RESPONSE_CHUNK_BYTES))
         remaining_bytes -= len(blob)
         chunk_sent_event.clear()
         call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())

@@ -18,9 +18,9 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.certificates import read_revoked_client_serials, server_context
 from danube_raft.config.peer_certificates import split_names
+from danube_raft.config.x509 import earliest_expiry, is_valid_for_host, parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
-from danube_raft.wire.x509 import earliest_expiry, is_valid_for_host, parse_revoked_serials
 
 log = logging.getLogger("danube_raft.etcd")
 

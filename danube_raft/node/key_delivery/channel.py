@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 from danube_raft.config import Config
 from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
+from danube_raft.config.x509 import allows_client_authentication, is_valid_for_host, parse_ip
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
@@ -37,7 +38,6 @@ from danube_raft.wire.key_delivery import (
     CertificateRejected,
     DeliveryMessage,
 )
-from danube_raft.wire.x509 import allows_client_authentication, is_valid_for_host, parse_ip
 
 CONNECT_TIMEOUT_S = 3.0
 IO_TIMEOUT_S = 10.0

@@ -15,13 +15,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config import Config
+from danube_raft.config.x509 import earliest_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
 from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
 from danube_raft.wire.status import KeyDeliveryStatus
-from danube_raft.wire.x509 import earliest_expiry
 
 DELIVERY_INTERVAL_S = 0.5
 EXPIRY_CHECK_INTERVAL_S = 10.0

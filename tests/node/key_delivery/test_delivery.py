@@ -18,6 +18,7 @@ from real_node import WAIT_S, embedded_node, until
 
 from danube_raft.config import Config
 from danube_raft.config.checks import validate_config
+from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.key_delivery import channel, receiver, sender, throttled_log
 from danube_raft.storage import files
@@ -25,7 +26,6 @@ from danube_raft.storage.cluster_key_file import read_delivered_keys, save_deliv
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import ClusterKey
-from danube_raft.wire.x509 import parse_revoked_serials
 
 KEYS = (ClusterKey(b"s" * 32, b"a" * 32), ClusterKey(b"n" * 32, b"a" * 32))
 

@@ -16,10 +16,10 @@ from __future__ import annotations
 from typing import Final
 
 from danube_raft.grpc.exchange import Caller, Exchange
+from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.records import gateway_certificate_error, plaintext_credentials_error
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.handler import Credentials, pack_caller
-from danube_raft.node.transport.node_link import NodeLink
 
 MAX_CACHED_CLIENTS: Final = 1_000
 MAX_TOKEN_CHARACTERS: Final = 256

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
-from danube_raft.node.transport.node_link import NodeLink
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, REPLY_STATUS, WireReply
 from danube_raft.wire.limits import MAX_WATCH_POSITIONS
 from danube_raft.wire.watch_operations import WatchPositionsOp

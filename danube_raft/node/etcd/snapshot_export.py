@@ -1,4 +1,4 @@
-"""The child process that converts a snapshot to etcd's format: `python -m danube_raft.node.conversion FILE PARENT_PID`.
+"""The child process that exports a snapshot in etcd's format. Its arguments are the file and the parent's PID.
 
 It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no files,
 so it can be killed without cleanup. On failure it writes the reason to stderr.
@@ -24,8 +24,8 @@ NICENESS = 10
 OUTPUT_BUFFER_BYTES = 1 << 16
 
 
-def convert(path: Path) -> None:
-    """Write the converted snapshot to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
+def export(path: Path) -> None:
+    """Write the snapshot in etcd's format to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
     cluster_id = snapshot_file.read_meta(path).cluster_id
     database_bytes, chunks = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
     with os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as output:
@@ -41,6 +41,6 @@ if __name__ == "__main__":
         Path("/proc/self/oom_score_adj").write_text("1000")
     gc.disable()
     try:
-        convert(Path(sys.argv[1]))
+        export(Path(sys.argv[1]))
     except DanubeRaftError as error:
         sys.exit(error.message)

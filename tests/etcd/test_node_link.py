@@ -10,7 +10,7 @@ import zmq.asyncio
 from real_node import until
 
 from danube_raft.config import Config
-from danube_raft.node.transport import node_link
+from danube_raft.node.etcd import node_link
 from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, REQUEST_ID, TIMEOUT_MS, VERSION
 

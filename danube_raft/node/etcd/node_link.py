@@ -30,9 +30,9 @@ from zmq.utils.monitor import recv_monitor_message
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, Uncertain
+from danube_raft.node.etcd.batch_window import BatchWindow
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials
-from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
