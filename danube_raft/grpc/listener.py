@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from danube_raft.grpc import limits
+from danube_raft.log_rate_limiter import LogRateLimiter
 
 LISTEN_BACKLOG = 1_024
 """Connections that the kernel queues until they are accepted."""
@@ -24,7 +25,7 @@ ACCEPT_RETRY_DELAY_S = 1.0
 TLS_HANDSHAKE_RECORD = b"\x16"
 """The first byte of a TLS connection. No HTTP request starts with it."""
 MAX_LOGGED_FAILURES = 5
-FAILURE_LOG_WINDOW_S = 10.0
+FAILURE_LOG_WINDOW_S = 10
 """At most MAX_LOGGED_FAILURES failed handshakes are logged in this time. One more line counts the rest."""
 
 log = logging.getLogger("danube_raft.etcd")
@@ -57,8 +58,10 @@ class Listener:
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self.pending_protocols: set[asyncio.Protocol] = set()
         """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
-        self._failed_handshake_count = 0
-        """Failed handshakes in the current window."""
+        summary_format = f"%d more TLS handshakes failed in the last {FAILURE_LOG_WINDOW_S} s"
+        self._log_rate_limiter = LogRateLimiter(
+            log, summary_format, max_lines=MAX_LOGGED_FAILURES, window_ms=FAILURE_LOG_WINDOW_S * 1_000
+        )
         bound_socket.setblocking(False)
         bound_socket.listen(LISTEN_BACKLOG)
         self._resume_accepting()
@@ -131,16 +134,11 @@ class Listener:
 
     def log_failed_handshake(self, peer: Any, cause: str) -> None:
         """Log a failure, within the rate limit."""
-        if not self._failed_handshake_count:
-            self._loop.call_later(FAILURE_LOG_WINDOW_S, self._log_suppressed_failures)
-        self._failed_handshake_count += 1
-        if self._failed_handshake_count <= MAX_LOGGED_FAILURES:
+        limiter, previous_due_at = self._log_rate_limiter, self._log_rate_limiter.due_at
+        if limiter.should_log(int(self._loop.time() * 1_000)):
             log.warning("TLS handshake with %s failed: %s", _describe_peer(peer), cause)
-
-    def _log_suppressed_failures(self) -> None:
-        unlogged_count, self._failed_handshake_count = self._failed_handshake_count - MAX_LOGGED_FAILURES, 0
-        if unlogged_count > 0:
-            log.warning("%d more TLS handshakes failed in the last %g s", unlogged_count, FAILURE_LOG_WINDOW_S)
+        elif limiter.due_at != previous_due_at:
+            self._loop.call_at(limiter.due_at / 1_000, limiter.tick, limiter.due_at)
 
 
 def peer_host(peer: Any) -> str:

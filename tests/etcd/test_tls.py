@@ -151,6 +151,20 @@ async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monke
     ]
 
 
+async def test_suppressed_handshake_failures_are_counted_when_window_ends(caplog, monkeypatch):
+    monkeypatch.setattr(listener, "MAX_LOGGED_FAILURES", 1)
+    timers = []
+    port = listener.Listener(socket.create_server(("127.0.0.1", 0)), None, None, None, False)
+    port.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(port._loop, "call_at", lambda _, *timer: timers.append(timer))
+        for _ in range(3):
+            port.log_failed_handshake(("127.0.0.1", 1), "a cause")
+    ((callback, due_at),) = timers
+    callback(due_at)
+    assert caplog.messages[1:] == ["2 more TLS handshakes failed in the last 10 s"]
+
+
 async def test_pending_handshake_counts_against_connection_limit(files):
     async with serving_port(Certificates(Config(**settings(files))), connections_max=1) as (address, connect):
         with socket.create_connection(address):

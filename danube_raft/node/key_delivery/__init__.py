@@ -11,6 +11,7 @@ and no proxy on the write path. This package runs in the supervisor's process.
     channel.py     a connection whose other end is verified
     tls_stream.py  TLS over a socket
     listeners.py   identifies whatever else listens at a Raft address
+    log.py         the logger and its rate limit
 
 Invariants:
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.node.key_delivery.log import log
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
 from danube_raft.node.key_delivery.sender import KeySender
-from danube_raft.node.key_delivery.throttled_log import log
 from danube_raft.node.rejoin import read_newest_configuration
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.data_dir import DataDir, SavedIdentity

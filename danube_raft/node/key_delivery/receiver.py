@@ -32,8 +32,9 @@ from danube_raft.node.key_delivery.channel import (
     dial,
 )
 from danube_raft.node.key_delivery.listeners import identify_listener
-from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
+from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
@@ -62,7 +63,7 @@ def await_cluster_keys(
     if keys := read_delivered_keys(directory):
         return keys
     receiver = _KeyReceiver(config, tuple(addresses) or (config.raft_address,), may_generate)
-    wait_log = ThrottledLog(logging.INFO)
+    wait_log = new_limited_log()
     with ExitStack() as exit_stack:
         selector = exit_stack.enter_context(selectors.PollSelector())
         for descriptor in stop_descriptors:
@@ -79,7 +80,7 @@ def await_cluster_keys(
                 receiver.accept_connection(selector_key.data)
             if wait_reason := receiver.wait_reason:
                 on_wait(wait_reason)
-                wait_log.write(wait_reason)
+                wait_log.log_once(logging.INFO, wait_reason, monotonic_ms())
     save_delivered_keys(directory, keys)
     log.info("%s", receiver.key_origin)
     return keys
@@ -105,7 +106,7 @@ class _KeyReceiver:
         self._config = config
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
-        self._failure_log = ThrottledLog(logging.WARNING)
+        self._failure_log = new_limited_log()
         self._source_by_connection: dict[socket.socket, str] = {}
         """The open connections, oldest first."""
 
@@ -161,7 +162,8 @@ class _KeyReceiver:
             pass
         except ChannelFailed as error:
             if not self._is_closed.is_set():
-                self._failure_log.write(f"a TLS connection from {source_ip} to the Raft port failed: {error}")
+                failure = f"a TLS connection from {source_ip} to the Raft port failed: {error}"
+                self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
         finally:
             self._close_connection(connection)
 

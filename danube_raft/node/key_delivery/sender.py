@@ -18,7 +18,8 @@ from danube_raft.config import Config
 from danube_raft.config.x509 import earliest_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
-from danube_raft.node.key_delivery.throttled_log import ThrottledLog, log
+from danube_raft.node.key_delivery.log import log, new_limited_log
+from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted, TicketReply
 from danube_raft.wire.status import KeyDeliveryStatus
@@ -37,7 +38,7 @@ class KeySender:
         self._config = config
         self._key_file = encode_key_file(keys)
         self._list_recipients = list_recipients
-        self._failure_log = ThrottledLog(logging.WARNING)
+        self._failure_log = new_limited_log()
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
         self._certificate_expiry: int | None = None
@@ -94,7 +95,7 @@ class KeySender:
         failure = f"cannot deliver the cluster key to {address}: {cause}" if is_persistent else ""
         self._failure_by_address[address] = failure
         if failure:
-            self._failure_log.write(failure)
+            self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
 
     def _deliver(self, address: str) -> str:
         """Make one attempt. Returns the cause of a failure that needs an operator."""

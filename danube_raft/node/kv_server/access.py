@@ -35,12 +35,12 @@ from danube_raft.kv.users import (
     key_of_user,
     unauthenticated_details,
 )
+from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, LogRateLimiter
 from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
-from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, LogRateLimiter
 from danube_raft.wire import features, permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
 from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command

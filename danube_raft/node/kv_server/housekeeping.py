@@ -25,6 +25,7 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
+from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
@@ -58,7 +59,7 @@ class Housekeeping(Service):
         self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
         self._memory = memory
         self._next_memory_check_at = NEVER
-        self._next_memory_warning_at = 0
+        self._memory_warning_limiter = LogRateLimiter(log, max_lines=1, window_ms=MEMORY_WARNING_INTERVAL_MS)
         self._replica = replica
         self._write_service = write_service
         self._is_caught_up = is_caught_up
@@ -154,8 +155,7 @@ class Housekeeping(Service):
         if not history.events or history.reclaimable_bytes() <= worthwhile_bytes:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
-        if now >= self._next_memory_warning_at:
-            self._next_memory_warning_at = now + MEMORY_WARNING_INTERVAL_MS
+        if self._memory_warning_limiter.should_log(now):
             log.warning(
                 "compacting the history regardless of its retention, because the store uses %d MiB of the %d MiB that "
                 "fit in memory: delete keys, or give the nodes more memory",

@@ -14,9 +14,9 @@ import msgpack
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
+from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
 from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
-from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     OP,

@@ -17,7 +17,7 @@ import time
 from types import TracebackType
 from typing import Any
 
-from danube_raft.config import NEVER, Config
+from danube_raft.config import Config
 
 _TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
 
@@ -78,50 +78,3 @@ def format_drop_warning(line_count: int) -> str:
         log.name, logging.WARNING, "", 0, message, (), None, extra={"fields": {"dropped_lines": line_count}}
     )
     return logging.getLogger("danube_raft").handlers[0].format(record) + "\n"
-
-
-LINES_PER_WINDOW_MAX = 5
-"""Lines that a `LogRateLimiter` allows per `RATE_LIMIT_WINDOW_MS`."""
-RATE_LIMIT_WINDOW_MS = 1_000
-
-
-class LogRateLimiter:
-    """Rate-limits one kind of log line to a few per second, and logs how many were suppressed.
-
-    `summary_format` is the format of that summary, with `%d` for the count. `tick` logs it, and must be called at
-    `due_at`.
-    """
-
-    def __init__(self, logger: logging.Logger, summary_format: str) -> None:
-        self._logger = logger
-        self._summary_format = summary_format
-        self.due_at = NEVER
-        self._window_end = self._logged_count = self._suppressed_count = 0
-
-    def should_log(self, now: int) -> bool:
-        """Whether to log one more line now."""
-        self.tick(now)
-        if self._logged_count < LINES_PER_WINDOW_MAX:
-            self._logged_count += 1
-            return True
-        self._suppressed_count += 1
-        self.due_at = self._window_end
-        return False
-
-    def add_suppressed(self, count: int, now: int) -> None:
-        """Count lines that the caller suppressed without calling `should_log`."""
-        self.tick(now)
-        if count:
-            self._suppressed_count += count
-            self.due_at = self._window_end
-
-    def tick(self, now: int) -> None:
-        """Start a new window if the current one has ended."""
-        if now < self._window_end:
-            return
-        if self._suppressed_count:
-            fields = {"left_out": self._suppressed_count}
-            self._logger.warning(self._summary_format, self._suppressed_count, extra={"fields": fields})
-        self._window_end = now + RATE_LIMIT_WINDOW_MS
-        self._logged_count = self._suppressed_count = 0
-        self.due_at = NEVER

@@ -29,6 +29,7 @@ import zmq
 from zmq.utils import z85
 
 from danube_raft.errors import Fatal
+from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
@@ -160,7 +161,8 @@ class Authenticator:
         self._rejection_status = rejection_status
         self._connection_limit = limit
         self._is_trusted_key = is_trusted_key
-        self._unlogged_rejections = self._next_log_at = 0
+        self._unlogged_rejections = 0
+        self._log_rate_limiter = LogRateLimiter(log, max_lines=1, window_ms=REJECTION_LOG_INTERVAL_MS)
 
     def receive(self) -> Sequence[Any] | None:
         """Serve one ZAP request."""
@@ -195,9 +197,9 @@ class Authenticator:
         """Count a rejection, and log a summary at most once per `REJECTION_LOG_INTERVAL_MS`."""
         self._counters["connections_refused"] += 1
         self._unlogged_rejections += 1
-        if now >= self._next_log_at:
+        if self._log_rate_limiter.should_log(now):
             log.info("rejected %d connections, most recently from %s: %s", self._unlogged_rejections, address, reason)
-            self._unlogged_rejections, self._next_log_at = 0, now + REJECTION_LOG_INTERVAL_MS
+            self._unlogged_rejections = 0
 
     def send(self, messages: list[Any]) -> list[Any]:
         """Never called: `receive` sends the ZAP replies."""

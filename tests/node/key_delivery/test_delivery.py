@@ -20,7 +20,8 @@ from danube_raft.config import Config
 from danube_raft.config.checks import validate_config
 from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.key_delivery import channel, receiver, sender, throttled_log
+from danube_raft.node.key_delivery import channel, receiver, sender
+from danube_raft.node.key_delivery.log import new_limited_log
 from danube_raft.storage import files
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
 from danube_raft.wire import key_delivery
@@ -345,13 +346,12 @@ def test_corrupt_key_file_names_the_remedy(tmp_path):
         read_delivered_keys(tmp_path)
 
 
-def test_log_limits_repeated_and_varying_failures(caplog, monkeypatch):
-    log = throttled_log.ThrottledLog(logging.WARNING)
-    for now in (1, 2, 1 + throttled_log.LOG_WINDOW_MS):
-        monkeypatch.setattr(throttled_log, "monotonic_ms", lambda now=now: now)
+def test_log_limits_repeated_and_varying_failures(caplog):
+    log = new_limited_log()
+    for now in (1, 2, 30_001):
         for number in range(1_000):
-            log.write(f"failure {number // 2}")
-    assert logged(caplog, "failure") == 2 * [f"failure {n}" for n in range(throttled_log.LINES_PER_WINDOW_MAX)]
+            log.log_once(logging.WARNING, f"failure {number // 2}", now)
+    assert logged(caplog, "failure") == 2 * [f"failure {n}" for n in range(20)]
 
 
 @pytest.mark.parametrize(

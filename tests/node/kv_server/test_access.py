@@ -22,8 +22,8 @@ from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.permissions import PathSet
+from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import KV
-from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.wire import local, permissions
 from danube_raft.wire.client import needs_deduplication_serial, operation_kind, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE

@@ -9,10 +9,10 @@ from stepped_kv import SteppedKv, put
 from stepped_node import SteppedNode
 
 from danube_raft.config import Config
+from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
-from danube_raft.node.system.logs import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
 
 CONFIG = replace(Config(), slow_request_ms=1_000)

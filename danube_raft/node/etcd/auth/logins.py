@@ -27,8 +27,8 @@ from time import monotonic
 from typing import Final, TypeVar
 
 from danube_raft.grpc.call import Status
+from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.etcd.records import server_error
-from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire.passwords import hash_password, verify_password
 
 T = TypeVar("T")
