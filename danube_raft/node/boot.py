@@ -52,14 +52,14 @@ class Boot(NamedTuple):
     drop_counter_fd: int | None = None
     """The inherited eventfd that counts dropped log lines (`system/output.py`)."""
 
-    def to_line(self) -> bytes:
-        """Encode for a child process, as one line."""
-        return codec.pack((asdict(self.config), *self[1:])).hex().encode() + b"\n"
+    def to_request(self) -> str:
+        """Encode for a child process."""
+        return codec.pack((asdict(self.config), *self[1:])).hex()
 
     @classmethod
-    def from_line(cls, line: bytes) -> Self:
+    def from_request(cls, request: str) -> Self:
         config, identity, bootstrap_record, pid, read_only, replaces, keys, *plain_fields = codec.unpack_with_maps(
-            bytes.fromhex(line.decode())
+            bytes.fromhex(request)
         )
         if keys is not None:
             cluster_keys, secret_key = keys

@@ -26,8 +26,8 @@ from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, PROCESSES, SUPERVISOR
 from danube_raft.node.system import logs
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
+from danube_raft.node.system.child_process import prepare_child, read_request
 from danube_raft.node.system.output import open_dropping_stream
-from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.node.wiring import build_handler
@@ -127,9 +127,8 @@ def main() -> int:
     process_name = sys.argv[1]
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
-    boot = Boot.from_line(sys.stdin.buffer.readline())
-    die_with_parent(boot.pid)
-    set_process_name(f"dr-{process_name}".encode())
+    boot = Boot.from_request(read_request())
+    prepare_child(f"dr-{process_name}", boot.pid)
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     if boot.drop_counter_fd is not None:

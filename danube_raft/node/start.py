@@ -13,19 +13,21 @@ With `convert_etcd_data`, the store is in etcd's directory `member`, where etcd 
 (`storage/converted_dir.py`). A node that finds etcd's data there first runs steps 1 to 3 in a staging directory
 (`bootstrap/conversion/`).
 
+The functions named `check_…` and `resolve_config` change nothing. An optional feature is a context manager that does
+nothing unless its setting is set.
+
 Every step can be interrupted at any point; the next start repeats it.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -44,13 +46,14 @@ from danube_raft.node.memory_budget import apply_limit_setting, fit_settings_to_
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 from danube_raft.node.rejoin import ensure_identity
 from danube_raft.node.supervisor.backup_worker import check_backup_settings
-from danube_raft.node.supervisor.backups import BackupScheduler
-from danube_raft.node.supervisor.http_port import HealthPort
+from danube_raft.node.supervisor.backups import schedule_backups
+from danube_raft.node.supervisor.http_port import serve_health
 from danube_raft.node.supervisor.probe_process import ProbeProcess
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.system import logs
+from danube_raft.node.system.child_process import ERROR, read_request, send_message
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.output import relay_standard_streams
@@ -74,6 +77,43 @@ On a busy machine, a child that is still importing its modules needs seconds to 
 log = logging.getLogger("danube_raft.bootstrap")
 
 
+def resolve_config(config: Config, umask: int) -> Config:
+    """Return the settings that the node runs with. Paths become absolute, because it changes its working directory."""
+    paths: dict[str, Any] = {
+        name: str(Path(path).absolute())
+        for name in PATH_SETTINGS
+        if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
+    }
+    paths |= {name: make_socket_paths_absolute(config.parse_etcd_urls(name)) for name in LISTEN_SETTINGS}
+    config = replace(config, etcd_socket_mode=config.etcd_socket_mode or f"{0o777 & ~umask:03o}", **paths)
+    return fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
+
+
+def check_data_dir(config: Config, data_dir: DataDir) -> None:
+    """Raise Fatal if the node must not use the directory. This precedes the lock, which would create files in it."""
+    etcd_member_dir = data_dir.etcd_member_dir()
+    ConvertedDir(config.data_dir).check_can_serve()
+    if etcd_member_dir is not None and data_dir.is_new():
+        raise data_dir.etcd_data_error(etcd_member_dir)
+    if config.expect_data:
+        data_dir.check_has_data()
+
+
+def check_store(config: Config, data_dir: DataDir) -> None:
+    """Raise Fatal if the directory has only etcd's data, or if the node would expose a store with authentication."""
+    if (etcd_member_dir := data_dir.etcd_member_dir()) is not None:
+        if not data_dir.has_store():
+            raise data_dir.etcd_data_error(etcd_member_dir)
+        log.warning(
+            "%s holds the data of etcd, which this node does not use: it serves only its own store. To convert "
+            "etcd's data, run `danube-raft node recover --from` with a new data directory. Otherwise, move it away",
+            etcd_member_dir,
+        )
+    auth_marker = AuthMarker(data_dir.path)
+    if config.is_exposed and auth_marker.read():
+        raise auth_marker.exposed_without_auth_error()
+
+
 @contextmanager
 def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     """Lock the data directory, ensure that it has an identity, and yield it. Raises Fatal if it is unusable.
@@ -81,35 +121,14 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     If `inheritable` is true, child processes inherit the lock.
     """
     data_dir = DataDir(locate_store(config.data_dir))
-    etcd_member_dir = data_dir.etcd_member_dir()
-    # These checks precede the lock, so that nothing is created in etcd's directory.
-    ConvertedDir(config.data_dir).check_can_serve()
-    if etcd_member_dir is not None and data_dir.is_new():
-        raise data_dir.etcd_data_error(etcd_member_dir)
-    if config.expect_data:
-        data_dir.check_has_data()
+    check_data_dir(config, data_dir)
     data_dir.acquire(config.raft_address, config.client_address, wait_ms=DATA_DIR_LOCK_WAIT_MS, inheritable=inheritable)
     try:
-        if etcd_member_dir is not None:
-            _check_store_in_etcd_dir(data_dir, etcd_member_dir)
-        auth_marker = AuthMarker(data_dir.path)
-        if config.is_exposed and auth_marker.read():
-            raise auth_marker.exposed_without_auth_error()
+        check_store(config, data_dir)
         ensure_identity(config, data_dir)
         yield data_dir
     finally:
         data_dir.release()
-
-
-def _check_store_in_etcd_dir(data_dir: DataDir, etcd_member_dir: Path) -> None:
-    """Warn that an existing store does not use etcd's data. Raises ConfigInvalid if there is no store yet."""
-    if not data_dir.has_store():
-        raise data_dir.etcd_data_error(etcd_member_dir)
-    log.warning(
-        "%s holds the data of etcd, which this node does not use: it serves only its own store. To convert "
-        "etcd's data, run `danube-raft node recover --from` with a new data directory. Otherwise, move it away",
-        etcd_member_dir,
-    )
 
 
 @contextmanager
@@ -223,7 +242,7 @@ def _convert_etcd_data(
 
     provide_keys = partial(provide_cluster_keys, known_keys=known_keys, list_recipients=lambda: None, view=view)
     systemd.notify_status("converting etcd's data")
-    with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
+    with serve_health(config, view):
         context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
         return convert_data_dir(config, data_dir, context)
 
@@ -251,11 +270,19 @@ def _log_open_ports(config: Config) -> None:
         )
 
 
-def _check_ports_are_free(config: Config) -> None:
+def check_ports_are_free(config: Config) -> None:
+    """Raise PortInUse if the Raft port or the client port is taken."""
     for address in config.raft_listen_addresses:
         _check_port_is_free("raft_listen", address)
     if config.has_client_port:
         _check_port_is_free("client_listen", config.client_listen)
+
+
+def _log_start(config: Config, data_dir: DataDir) -> None:
+    identity = data_dir.read_identity()
+    logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
+    log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
+    _log_open_ports(config)
 
 
 def serve(config: Config, application_pipe: int | None = None, view: NodeView | None = None) -> int:
@@ -264,51 +291,40 @@ def serve(config: Config, application_pipe: int | None = None, view: NodeView | 
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     """
     original_umask = os.umask(0o077)
-    log_relay = relay_standard_streams(logs.format_drop_warning)
+    view = view or NodeView()
+    view.log_relay = relay_standard_streams(logs.format_drop_warning)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
     stop_descriptors = (stop_request.descriptor,)
     systemd = Systemd(embedded=application_pipe is not None)
-    # The node changes into its data directory, so paths must be absolute.
-    paths: dict[str, Any] = {
-        name: str(Path(path).absolute())
-        for name in PATH_SETTINGS
-        if (path := getattr(config, name)) and not (name == "backup_dir" and is_url(path))
-    }
-    paths |= {name: make_socket_paths_absolute(config.parse_etcd_urls(name)) for name in LISTEN_SETTINGS}
-    config = replace(config, etcd_socket_mode=config.etcd_socket_mode or f"{0o777 & ~original_umask:03o}", **paths)
-    config = fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
+    config = resolve_config(config, original_umask)
     check_libzmq()
     check_backup_settings(config)
-    cluster_keys = read_cluster_keys(config)
-    probe_process = ProbeProcess(config)
-    if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, cluster_keys, systemd):
-        return stop_request.exit_code
-    with locked_data_dir(config, inheritable=True) as data_dir:
-        identity = data_dir.read_identity()
-        logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
-        log.info("danube-raft %s, Python %s", __version__, describe_interpreter())
-        _log_open_ports(config)
-        _check_ports_are_free(config)
-        os.chdir(config.data_dir)
-        view = view or NodeView()
-        view.log_relay = log_relay
-        systemd.notify_status("waiting for its seed nodes")
-        with (
-            closing(HealthPort(config, view)) if config.health_listen else nullcontext(),
-            provide_cluster_keys(
-                config, data_dir, stop_descriptors, cluster_keys, lambda: view.key_recipients, view
-            ) as keys,
-        ):
-            if keys is not None and ensure_cluster(config, data_dir, stop_descriptors, view, keys):
-                probe_process.stop()
-                if data_dir.path != Path(config.data_dir):
-                    ConvertedDir(config.data_dir).fence_store()
-                with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
-                    Supervisor(
-                        config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd
-                    ).run()
+    known_keys = read_cluster_keys(config)
+    with ExitStack() as running:
+        probe_process = running.enter_context(closing(ProbeProcess(config)))
+        if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, known_keys, systemd):
             return stop_request.exit_code
+
+        data_dir = running.enter_context(locked_data_dir(config, inheritable=True))
+        _log_start(config, data_dir)
+        check_ports_are_free(config)
+        os.chdir(config.data_dir)
+
+        systemd.notify_status("waiting for its seed nodes")
+        running.enter_context(serve_health(config, view))
+        keys = running.enter_context(
+            provide_cluster_keys(config, data_dir, stop_descriptors, known_keys, lambda: view.key_recipients, view)
+        )
+        if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys):
+            return stop_request.exit_code
+
+        probe_process.close()
+        if data_dir.path != Path(config.data_dir):
+            ConvertedDir(config.data_dir).fence_store()
+        running.enter_context(schedule_backups(config, view))
+        Supervisor(config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd).run()
+        return stop_request.exit_code
 
 
 def run(config: Config, annotate_error: Callable[[str], str] = str, view: NodeView | None = None) -> int:
@@ -329,17 +345,17 @@ def run(config: Config, annotate_error: Callable[[str], str] = str, view: NodeVi
 def main() -> int:
     """Run `serve` for an application that embeds the node (`embed/launcher.py`).
 
-    The settings arrive as one JSON line on standard input, which closes when the application exits or stops the node.
-    A fatal error is written to standard output as JSON.
+    The settings arrive on standard input, which closes when the application exits or stops the node.
+    A fatal error is reported on standard output.
     """
     reset_inherited_state()
-    config = Config.from_json(sys.stdin.buffer.readline().decode())
+    config = Config.from_json(read_request())
     try:
         return serve(config, sys.stdin.fileno())
     except errors.Fatal as error:
         # The application reads standard output only until the node is ready.
         log.error("the node has exited: %s", error.message)  # noqa: TRY400 -- not a bug, so no traceback
-        print(json.dumps([error.code, error.message]), flush=True)  # noqa: T201 -- read by the application
+        send_message(ERROR, (error.code, error.message))
         return error.exit_code
 
 

@@ -58,9 +58,9 @@ def test_boot_record_lists_previous_node_ids_and_round_trips(locked_dir):
     assign_new_id(make_config(locked_dir, SEED), locked_dir, LOSS_REASON)
     boot = next_boot(make_config(locked_dir, SEED), locked_dir)
     assert boot.replaces == (NODE,)
-    assert Boot.from_line(boot.to_line()) == boot
+    assert Boot.from_request(boot.to_request()) == boot
     boot = boot._replace(keys=NodeKeys((ClusterKey(b"s" * 32, b"a" * 32),), b"o" * 32))
-    assert Boot.from_line(boot.to_line()) == boot
+    assert Boot.from_request(boot.to_request()) == boot
 
 
 def test_node_without_seeds_gets_new_id_if_it_knows_other_members(locked_dir):

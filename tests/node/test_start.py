@@ -50,7 +50,7 @@ def test_stop_before_locking_data_dir_is_logged(tmp_path):
     )
     result = subprocess.run(
         [sys.executable, "-P", "-m", "danube_raft.node.start"],
-        input=f"{config.to_json()}\n",
+        input=f"{json.dumps(config.to_json())}\n",
         capture_output=True,
         text=True,
         timeout=WAIT_S,

@@ -9,26 +9,26 @@ from real_node import WAIT_S, RealNode, is_running, until
 
 pytestmark = pytest.mark.process
 
-PIPE_ONLY = "process.die_with_parent = lambda parent: None"
+PIPE_ONLY = "prctl.die_with_parent = lambda parent: None"
 SIGNAL_ONLY = """
-die_with_parent = process.die_with_parent
+die_with_parent = prctl.die_with_parent
 def with_a_pipe_that_stays_open(parent):
     os.dup(0)
     os.dup2(os.pipe()[0], 0)
     die_with_parent(parent)
-process.die_with_parent = with_a_pipe_that_stays_open
+prctl.die_with_parent = with_a_pipe_that_stays_open
 """
 
 CHILD_SCRIPT = """
 import os, sys
 from danube_raft.node import process
+from danube_raft.node.system import prctl
 {}
 sys.exit(process.main())
 """
 
 NODE_SCRIPT = """
 import subprocess, sys
-from danube_raft.node.supervisor import supervisor
 from danube_raft_cli.main import main
 
 popen = subprocess.Popen
@@ -37,7 +37,7 @@ def child(command, **how):
     assert command[1:4] == ["-P", "-m", "danube_raft.node.process"], command
     return popen([command[0], "-P", "-c", {!r}, *command[4:]], **how)
 
-supervisor.subprocess.Popen = child
+subprocess.Popen = child
 sys.argv[0] = "danube-raft"
 main()
 """

@@ -2,21 +2,20 @@
 
 The application writes the settings to the supervisor's standard input and keeps the pipe open. The node exits when the
 pipe closes, because the application has stopped the node or has died. The supervisor reports the result of the startup
-on standard output, preceded by progress lines if there is a large data set to load.
+on standard output, preceded by progress messages if there is a large data set to load.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
-import sys
 from typing import IO
 
 from danube_raft import errors
 from danube_raft.config import Config
+from danube_raft.node.system.child_process import RESULT, parse_message, send_request, start_child
 
 STOP_GRACE_MS = 1_000
 """Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
@@ -27,42 +26,27 @@ class SupervisorProcess:
 
     def __init__(self, config: Config, stderr: IO[bytes] | None = None) -> None:
         self._config = config
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "danube_raft.node.start"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=stderr,
-            process_group=0,
-            # Unbuffered, so that `stdout` polls as readable whenever a line is pending.
-            bufsize=0,
-        )
+        self._process = start_child("danube_raft.node.start", responds=True, stderr=stderr)
         assert self._process.stdin is not None, "the settings go through standard input"
         assert self._process.stdout is not None, "the node reports on standard output"
         self._stdin: IO[bytes] = self._process.stdin
         self.stdout: IO[bytes] = self._process.stdout
-        # A broken pipe means that the supervisor has already exited, which `read_status` reports.
-        with contextlib.suppress(BrokenPipeError):
-            self._stdin.write(config.to_json().encode() + b"\n")
-            self._stdin.flush()
+        """Unbuffered, so that it polls as readable whenever a message is pending."""
+        send_request(self._process, config.to_json())
 
     def read_status(self) -> str:
         """Wait for the next status line. Returns a progress message, or an empty string when the node is ready.
 
         Raises the error that prevented the node from starting.
         """
-        line = self.stdout.readline().decode()
-        if line.startswith("ready"):
-            return ""
-        if not line:
+        if not (line := self.stdout.readline()):
             raise errors.Fatal("the node exited before it was ready: see its log for the cause")
-        if line.startswith("["):
-            raise errors.from_wire(*json.loads(line))
-        return line.strip()
+        kind, text = parse_message(line)
+        return "" if kind == RESULT else str(text)
 
     def stop(self) -> None:
         """Request the node to stop, without waiting."""
-        with contextlib.suppress(BrokenPipeError):
-            self._stdin.close()
+        self._stdin.close()
         # A forked child of this process may hold the pipe open, so send a signal as well.
         self._process.terminate()
 

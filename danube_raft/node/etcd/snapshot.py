@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -33,6 +32,7 @@ from danube_raft.node.etcd.service import (
     NodeRequest,
     serve_coroutine,
 )
+from danube_raft.node.system.child_process import child_command
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import REPLY_RESULT, STALE
@@ -141,7 +141,7 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
 
 async def _export_and_send(file: Path, call: Rpc) -> bytes:
     """Send the converted database, and return its SHA-256."""
-    command = sys.executable, "-P", "-m", "danube_raft.node.etcd.snapshot_export", str(file), str(os.getpid())
+    command = child_command("danube_raft.node.etcd.snapshot_export", str(file), str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe

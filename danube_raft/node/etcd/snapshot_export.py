@@ -8,16 +8,14 @@ The process holds a copy of the state. It has a lower CPU priority than the node
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd_file.writer import write_etcd_file
 from danube_raft.kv.restorer import restore
-from danube_raft.node.system.prctl import die_with_parent, set_process_name
+from danube_raft.node.system.child_process import prepare_child
 from danube_raft.storage import snapshot_file
 
 NICENESS = 10
@@ -34,12 +32,8 @@ def export(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    die_with_parent(int(sys.argv[2]))
-    set_process_name(b"etcd-snapshot")
+    prepare_child("etcd-snapshot", int(sys.argv[2]), is_expendable=True)
     os.nice(NICENESS)
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
-    gc.disable()
     try:
         export(Path(sys.argv[1]))
     except DanubeRaftError as error:

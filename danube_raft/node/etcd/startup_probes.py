@@ -2,7 +2,7 @@
 
 As in etcd, a member that waits for its peers is alive but not ready. Without a response, a liveness probe would restart
 it. This module runs as a process of its own, so that its libraries do not stay in the supervisor's memory. It reads the
-settings as one line of JSON from standard input, and exits when that pipe closes.
+settings from standard input, and exits when that pipe closes.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from danube_raft.node.etcd.monitoring import MAX_MONITORING_CONNECTIONS, serve_m
 from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates
 from danube_raft.node.system import logs
+from danube_raft.node.system.child_process import read_request
 
 
 async def _serve(config: Config) -> None:
@@ -34,12 +35,11 @@ async def _serve(config: Config) -> None:
 
 def main() -> None:
     """Serve the probes until standard input closes."""
-    if settings_line := sys.stdin.readline():
-        config = Config.from_json(settings_line)
-        logs.configure(config, "etcd")
-        # The etcd process reports a port that is in use, and retries it.
-        with suppress(DanubeRaftError):
-            asyncio.run(_serve(config))
+    config = Config.from_json(read_request())
+    logs.configure(config, "etcd")
+    # The etcd process reports a port that is in use, and retries it.
+    with suppress(DanubeRaftError):
+        asyncio.run(_serve(config))
 
 
 if __name__ == "__main__":

@@ -3,14 +3,12 @@
 A hung mount or a crash in the S3 or age library therefore cannot affect the node, and the memory of these libraries is
 released between backups. The supervisor's side is `backup_worker.py`.
 
-A request is one JSON line on stdin: the name of a method of `BackupTasks`, and its arguments. The response is one JSON
-line on stdout, with a `result` or an `error`. Empty lines before it report progress. The process exits when either pipe
-closes, and first deletes its unfinished file.
+The first request has the settings. Each further one has the name of a method of `BackupTasks`, and its arguments. The
+process exits when either pipe closes, and first deletes its unfinished file.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import sys
@@ -24,7 +22,7 @@ from danube_raft.backup.location import ProgressCallback
 from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.errors import DanubeRaftError
-from danube_raft.node.system.prctl import die_with_parent, set_process_name
+from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, prepare_child, read_request, send_message
 
 
 class BackupTasks:
@@ -59,10 +57,9 @@ class BackupTasks:
         delete_expired_files(self._location, cluster_id, new_name, keep_count, self._on_progress)
 
 
-def _send_line(text: str = "") -> None:
+def _send(kind: str = PROGRESS, value: object = "") -> None:
     try:
-        sys.stdout.write(f"{text}\n")
-        sys.stdout.flush()
+        send_message(kind, value)
     except BrokenPipeError:
         # Python would otherwise report the unsent output at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -70,20 +67,17 @@ def _send_line(text: str = "") -> None:
 
 
 def main() -> None:
-    """Serve requests. The first line of stdin has the settings, because `ps` would show command-line arguments."""
-    die_with_parent(os.getppid())
-    set_process_name(b"danube-backup")
+    """Serve requests."""
+    prepare_child("danube-backup", os.getppid())
     # A service manager signals all processes of the node. The supervisor then stops this process.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    settings_line = sys.stdin.readline()
-    for line in sys.stdin:
-        method, *arguments = json.loads(line)
+    backup_dir, recipients_file = read_request()
+    while True:
+        method, *arguments = read_request()
         try:
-            backup_dir, recipients_file = json.loads(settings_line)
-            response = {"result": getattr(BackupTasks(backup_dir, recipients_file, _send_line), method)(*arguments)}
+            _send(RESULT, getattr(BackupTasks(backup_dir, recipients_file, _send), method)(*arguments))
         except DanubeRaftError as error:
-            response = {"error": error.message}
-        _send_line(json.dumps(response))
+            _send(ERROR, (error.code, error.message))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The supervisor's handle on the child process that accesses `backup_dir`. `backup_tasks.py` has the protocol.
+"""The supervisor's handle on the child process that accesses `backup_dir`. `backup_tasks.py` has the requests.
 
 The process starts with the first request, and runs until `close`. The kernel kills it if the thread that started it
 exits.
@@ -6,11 +6,7 @@ exits.
 
 from __future__ import annotations
 
-import json
-import os
-import selectors
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -19,8 +15,10 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid, DanubeRaftError
+from danube_raft.node.system.child_process import RESULT, MessageReader, send_request, start_child
 from danube_raft.node.system.output import child_stderr_fd
 
+WORKER_MODULE = "danube_raft.node.supervisor.backup_tasks"
 STALL_TIMEOUT_S = 600.0
 """A worker that reports no progress for this long is killed."""
 POLL_INTERVAL_S = 0.2
@@ -40,26 +38,14 @@ class BackupWorker:
 
         `on_poll` is called regularly, with whether the worker has made progress. After any error, call `close`.
         """
-        messages = [request] if self._process else [self._settings, request]
-        try:
-            process = self._process = self._process or subprocess.Popen(
-                [sys.executable, "-P", "-m", "danube_raft.node.supervisor.backup_tasks"],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=child_stderr_fd(),
-                bufsize=0,
-                process_group=0,
-            )
-        except OSError as error:
-            raise DanubeRaftError(f"cannot start the backup process: {error.strerror or error}") from None
-        assert process.stdin is not None
-        # If the worker has exited, reading its response reports that.
-        with suppress(BrokenPipeError):
-            process.stdin.write("".join(f"{json.dumps(message)}\n" for message in messages).encode())
-        response = json.loads(_read_response(process, on_poll))
-        if "error" in response:
-            raise DanubeRaftError(response["error"])
-        return response["result"]
+        if self._process is None:
+            try:
+                self._process = start_child(WORKER_MODULE, responds=True, stderr=child_stderr_fd())
+            except OSError as error:
+                raise DanubeRaftError(f"cannot start the backup process: {error.strerror or error}") from None
+            send_request(self._process, self._settings)
+        send_request(self._process, request)
+        return _await_result(self._process, on_poll)
 
     def close(self) -> None:
         """Stop the process, if it is running. The next request starts another process."""
@@ -76,22 +62,22 @@ class BackupWorker:
             process.wait(EXIT_WAIT_S)
 
 
-def _read_response(process: subprocess.Popen[bytes], on_poll: Callable[[bool], None]) -> bytes:
-    assert process.stdout is not None
-    response, progress_at = b"", time.monotonic()
-    with selectors.DefaultSelector() as selector:
-        selector.register(process.stdout, selectors.EVENT_READ)
-        while not response.endswith(b"\n"):
-            if has_progress := bool(selector.select(POLL_INTERVAL_S)):
-                if not (output := os.read(process.stdout.fileno(), 1 << 16)):
-                    code = process.wait()
-                    cause = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
-                    raise DanubeRaftError(f"the backup process terminated: {cause}")
-                response, progress_at = (response + output).lstrip(), time.monotonic()
-            elif time.monotonic() - progress_at > STALL_TIMEOUT_S:
-                raise DanubeRaftError(f"backup_dir has not responded for {STALL_TIMEOUT_S:.0f} s")
-            on_poll(has_progress)
-    return response
+def _await_result(process: subprocess.Popen[bytes], on_poll: Callable[[bool], None]) -> Any:
+    reader, progress_at = MessageReader(process), time.monotonic()
+    while True:
+        try:
+            messages = dict(reader.read(POLL_INTERVAL_S))
+        except EOFError:
+            code = process.wait()
+            cause = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+            raise DanubeRaftError(f"the backup process terminated: {cause}") from None
+        if messages:
+            progress_at = time.monotonic()
+        elif time.monotonic() - progress_at > STALL_TIMEOUT_S:
+            raise DanubeRaftError(f"backup_dir has not responded for {STALL_TIMEOUT_S:.0f} s")
+        on_poll(bool(messages))
+        if RESULT in messages:
+            return messages[RESULT]
 
 
 def check_backup_settings(config: Config) -> None:

@@ -20,7 +20,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import Any, Unpack
 
 from danube_raft import errors
@@ -249,3 +249,8 @@ class BackupScheduler:
             keep_count = self._config.backup_keep + len(self._unverified_start_times)
             self._call_worker("apply_retention", self._pending_retention_name, keep_count)
             self._pending_retention_name = ""
+
+
+def schedule_backups(config: Config, view: NodeView) -> AbstractContextManager[object]:
+    """Take backups, if `backup_dir` is set, until the context exits."""
+    return closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext()

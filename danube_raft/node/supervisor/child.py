@@ -83,9 +83,7 @@ class Child:
 
     def stop(self) -> None:
         """Request a graceful shutdown."""
-        # If the process exited before reading its boot parameters, `close` tries to flush the remainder.
-        with contextlib.suppress(BrokenPipeError):
-            self.stdin.close()
+        self.stdin.close()
         # SIGTERM stops an interpreter that is still starting. A started process ignores the signal.
         self.process.terminate()
 

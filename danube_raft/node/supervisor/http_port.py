@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 from collections import OrderedDict
+from contextlib import AbstractContextManager, closing, nullcontext
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
@@ -211,3 +212,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- the name in the base class
         """Do not log requests, because monitoring sends one every few seconds."""
+
+
+def serve_health(config: Config, view: NodeView) -> AbstractContextManager[object]:
+    """Serve `health_listen`, if it is set, until the context exits. Raises PortInUse."""
+    return closing(HealthPort(config, view)) if config.health_listen else nullcontext()

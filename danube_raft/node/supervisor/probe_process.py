@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import atexit
 import subprocess
-import sys
 from contextlib import suppress
 
 from danube_raft.config import Config
 from danube_raft.config.native_ports import has_other_seeds
+from danube_raft.node.system.child_process import send_request, start_child
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
 
 
 class ProbeProcess:
-    """Runs until `stop`, if the node has `etcd_metrics_listen` and may have to wait for other nodes."""
+    """Runs until `close`, if the node has `etcd_metrics_listen` and may have to wait for other nodes."""
 
     def __init__(self, config: Config) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -26,20 +25,11 @@ class ProbeProcess:
             return
         # The node can start without this process, so a failure to spawn it is no error.
         with suppress(OSError):
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "danube_raft.node.etcd.startup_probes"],
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=child_stderr_fd(),
-                process_group=0,
-            )
-            atexit.register(self.stop)
-            assert self._process.stdin is not None
-            self._process.stdin.write(config.to_json().encode() + b"\n")
+            self._process = start_child("danube_raft.node.etcd.startup_probes", stderr=child_stderr_fd())
+            send_request(self._process, config.to_json())
 
-    def stop(self) -> None:
-        """Release the addresses for the etcd process."""
+    def close(self) -> None:
+        """Release the addresses for the etcd process. Idempotent."""
         if self._process is not None:
             with self._process:
                 self._process.kill()

@@ -18,7 +18,6 @@ import logging
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import cast
@@ -47,6 +46,7 @@ from danube_raft.node.supervisor.outage_responder import reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request, start_child
 from danube_raft.node.system.memory import SystemMemory, read_resource_limits
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
@@ -235,22 +235,18 @@ class Supervisor:
             ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()),
             lambda exit_code: self._out_of_memory_detector.diagnose_exit(exit_code, monotonic_ms()),
         )
-        # A broken pipe means that the child has already exited. `_monitor` determines the cause.
-        with contextlib.suppress(BrokenPipeError):
-            child.stdin.write(boot.to_line())
-            child.stdin.flush()
+        send_request(process, boot.to_request())
         return child
 
     def _spawn(self, name: str) -> subprocess.Popen[bytes]:
         log_relay = self._view.log_relay
-        return subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
-            [sys.executable, "-P", "-m", "danube_raft.node.process", name, self._config.data_dir],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+        return start_child(
+            "danube_raft.node.process",
+            name,
+            self._config.data_dir,
             stderr=child_stderr_fd(),
             cwd=self._config.data_dir,
             pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
-            process_group=0,
             env=_child_environment(),
         )
 
@@ -391,7 +387,7 @@ class Supervisor:
             text = "; ".join(f"{name} is {activity}" for name, activity in activities.items())
             log.info("%s", text)
             if self._embedded and not self._has_printed_ready_line:
-                _print_line(text)
+                _print_line(format_message(PROGRESS, text))
 
     def _render_metrics(self) -> bytes:
         from danube_raft.node.supervisor import metrics  # noqa: PLC0415 -- its library would slow down every start
@@ -421,10 +417,11 @@ class Supervisor:
         if (not unready_reason or self._etcd_process.failure) and not self._has_printed_ready_line:
             self._has_printed_ready_line = True
             config = self._config
-            _print_line(
+            line = (
                 f"ready endpoint={config.client_endpoint} raft={config.raft_address} "
                 f"node_id={self._view.identity.node_id} data_dir={config.data_dir}"
             )
+            _print_line(format_message(RESULT, line) if self._embedded else line)
 
     def _dump_stacks(self, child: Child, now: int) -> str:
         log.warning("%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid)

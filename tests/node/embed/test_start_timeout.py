@@ -16,11 +16,13 @@ from danube_raft.node.embed import threads
 from danube_raft.node.embed.launcher import SupervisorProcess
 from danube_raft.node.embed.local_cluster import ClusterPlan, LocalNode
 from danube_raft.node.embed.threads import ThreadedNode
+from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, format_message
 from danube_raft_cli.commands import cluster
 from danube_raft_cli.exit_codes import FAILED
 
-PROGRESS_LINE = "kv-server is reading the snapshot: 40 of 900 MiB"
-READY_LINE = "ready endpoint=h:1"
+PROGRESS_TEXT = "kv-server is reading the snapshot: 40 of 900 MiB"
+PROGRESS_LINE = format_message(PROGRESS, PROGRESS_TEXT)
+READY_LINE = format_message(RESULT, "ready endpoint=h:1")
 
 
 @pytest.fixture
@@ -47,7 +49,7 @@ def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor
     with pytest.raises(errors.Timeout, match="did not become ready"):
         Node._await_ready(fake_supervisor(PROGRESS_LINE, PROGRESS_LINE), 0)
     with pytest.raises(errors.PortInUse, match="taken"):
-        Node._await_ready(fake_supervisor(PROGRESS_LINE, f'[{errors.PortInUse.code}, "taken"]'), 0)
+        Node._await_ready(fake_supervisor(PROGRESS_LINE, format_message(ERROR, (errors.PortInUse.code, "taken"))), 0)
     with pytest.raises(errors.Fatal, match="exited before it was ready"):
         Node._await_ready(fake_supervisor(PROGRESS_LINE, has_exited=True), 0)
 
@@ -61,7 +63,7 @@ def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
         assert cluster._supervise(selector, nodes, "data") == FAILED
     out, err = capsys.readouterr()
     assert out == "ready endpoints=127.0.0.1:20000,127.0.0.1:20001 data_dir=data\n"
-    assert f"node 2: {PROGRESS_LINE}\n" in err
+    assert f"node 2: {PROGRESS_TEXT}\n" in err
 
 
 def test_startup_progress_extends_startup_timeout_of_threaded_node(monkeypatch):

@@ -3,7 +3,6 @@
 import errno
 import os
 import subprocess
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +19,7 @@ from danube_raft.node.supervisor.child import Child
 from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS, STARTUP_FAILURES_MAX
 from danube_raft.node.supervisor.supervisor import PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_INTERVAL_MS, Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.system.child_process import PROGRESS, parse_message, send_request
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.local import ProgressReport
@@ -203,9 +203,7 @@ def test_child_that_exited_early_closes_without_error(tmp_path):
         edge = LocalEdge(context, f"ipc://{tmp_path}/edge", True, 1)
         child = Child(process, edge, ProcessView("kv-server", process.pid, 1_000, 0))
         process.wait()
-        with suppress(BrokenPipeError):
-            process.stdin.write(b"setup")
-            process.stdin.flush()
+        send_request(process, "setup")
         child.close()
         assert process.stdin.closed
         assert edge.socket.closed
@@ -286,4 +284,4 @@ def test_long_operation_logs_progress_periodically(tmp_path, caplog, capsys):
         for now in (PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS)
     ]
     assert [text for text in caplog.messages if "reading" in text] == lines
-    assert capsys.readouterr().out.splitlines() == lines
+    assert list(map(parse_message, capsys.readouterr().out.splitlines())) == [(PROGRESS, line) for line in lines]

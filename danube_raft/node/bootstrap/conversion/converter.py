@@ -18,6 +18,7 @@ from danube_raft.etcd_file.reader import NO_CHECKSUM_WARNING, EtcdFile, read_etc
 from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
 from danube_raft.node.bootstrap.conversion.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
+from danube_raft.node.system.child_process import PROGRESS, WARNING
 from danube_raft.offline.recover import SurvivingState, write_store
 from danube_raft.offline.state_time import StateTime
 from danube_raft.storage.data_dir import SavedIdentity
@@ -68,8 +69,8 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
     _check_can_serve(task, etcd_file)
     for warning in etcd_file.warnings:
         if warning != NO_CHECKSUM_WARNING:
-            report("warning", warning)
-    report("progress", f"writing {len(machine.history.records)} keys")
+            report(WARNING, warning)
+    report(PROGRESS, f"writing {len(machine.history.records)} keys")
     machine.stored_quota_bytes = task.quota_bytes or machine.stored_quota_bytes
     machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
@@ -138,4 +139,4 @@ def _check_can_serve(task: ConversionTask, etcd_file: EtcdFile) -> None:
 
 
 if __name__ == "__main__":
-    serve_job(b"etcd-converter", lambda fields, report: convert(ConversionTask(*fields), report))
+    serve_job("etcd-converter", lambda fields, report: convert(ConversionTask(*fields), report))

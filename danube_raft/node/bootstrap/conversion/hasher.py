@@ -36,4 +36,4 @@ def _hash_file(task: Any, report: ReportEvent) -> str:
 
 
 if __name__ == "__main__":
-    serve_job(b"etcd-hasher", _hash_file)
+    serve_job("etcd-hasher", _hash_file)

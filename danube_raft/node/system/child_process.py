@@ -1,0 +1,116 @@
+"""Child processes that run one of our modules in this interpreter: how they start, and the messages on their pipes.
+
+Every message is one line of JSON. The parent writes requests to the child's standard input, because `ps` would show
+command-line arguments. A child that responds writes to its standard output:
+
+    ["progress", text]   ["warning", text]   ["result", value]   ["error", [code, message]]
+
+`start_child` gives a child a process group of its own, so that a terminal's signals reach only its parent. Clients
+import this module on every platform.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import selectors
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from danube_raft import errors
+
+PROGRESS: Final = "progress"
+WARNING: Final = "warning"
+RESULT: Final = "result"
+ERROR: Final = "error"
+
+
+# ---------------------------------------------------------------- in the parent
+
+
+def child_command(module: str, *arguments: str) -> list[str]:
+    """Return the command line of a child. `-P` keeps files in the working directory from replacing our modules."""
+    return [sys.executable, "-P", "-m", module, *arguments]
+
+
+def start_child(module: str, *arguments: str, responds: bool = False, **options: Any) -> subprocess.Popen[bytes]:
+    """Start a child with unbuffered pipes. `options` are those of `Popen`. Raises OSError."""
+    stdout = subprocess.PIPE if responds else subprocess.DEVNULL
+    return subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
+        child_command(module, *arguments), bufsize=0, stdin=subprocess.PIPE, stdout=stdout, process_group=0, **options
+    )
+
+
+def send_request(child: subprocess.Popen[bytes], request: object) -> None:
+    """Send a JSON value. If the child has exited, the caller learns that from its output or its exit code."""
+    assert child.stdin is not None
+    line = f"{json.dumps(request)}\n".encode()
+    with suppress(BrokenPipeError):
+        while line:
+            line = line[os.write(child.stdin.fileno(), line) :]
+
+
+def parse_message(line: bytes) -> tuple[str, Any]:
+    """Return the kind and the value of a child's message, or raise the error that it reports."""
+    kind, value = json.loads(line)
+    if kind == ERROR:
+        raise errors.from_wire(*value)
+    return kind, value
+
+
+class MessageReader:
+    """Reads a child's messages without blocking on a partial line."""
+
+    def __init__(self, child: subprocess.Popen[bytes]) -> None:
+        assert child.stdout is not None
+        self._output = child.stdout
+        self._partial_line = b""
+        os.set_blocking(self._output.fileno(), False)
+
+    def read(self, wait_s: float = 0) -> Iterator[tuple[str, Any]]:
+        """Wait for output, and parse all complete messages. Raises EOFError once the child has closed the pipe."""
+        with selectors.PollSelector() as selector:
+            selector.register(self._output, selectors.EVENT_READ)
+            selector.select(wait_s)
+        if (output := self._output.read()) == b"":
+            raise EOFError
+        *lines, self._partial_line = (self._partial_line + (output or b"")).split(b"\n")
+        return map(parse_message, lines)
+
+
+# ---------------------------------------------------------------- in the child
+
+
+def prepare_child(name: str, parent_pid: int, *, is_expendable: bool = False) -> None:
+    """Name this process, and have it die with its parent.
+
+    An expendable process loads a large state for one task: it is the OOM killer's first choice and collects no garbage.
+    """
+    from danube_raft.node.system import prctl  # noqa: PLC0415 -- it cannot be imported on Windows
+
+    prctl.die_with_parent(parent_pid)
+    prctl.set_process_name(name.encode())
+    if is_expendable:
+        with suppress(OSError):
+            Path("/proc/self/oom_score_adj").write_text("1000")
+        gc.disable()
+
+
+def read_request() -> Any:
+    """Wait for the parent's next request. Exits if the parent has closed the pipe."""
+    return json.loads(sys.stdin.buffer.readline() or sys.exit())
+
+
+def format_message(kind: str, value: object = "") -> str:
+    """Return a message's line, without the line break."""
+    return json.dumps([kind, value])
+
+
+def send_message(kind: str, value: object = "") -> None:
+    """Send a message to the parent. Raises BrokenPipeError."""
+    print(format_message(kind, value), flush=True)  # noqa: T201 -- read by the parent
