@@ -197,7 +197,7 @@ def test_start_on_full_disk_deletes_ballast_once(failure_count, tmp_path, monkey
 
 
 def test_child_that_exited_early_closes_without_error(tmp_path):
-    """The boot parameters are still in the write buffer, and `close` cannot flush them either."""
+    """The child has not read its boot parameters."""
     with zmq.Context() as context:
         process = subprocess.Popen(["true"], stdin=subprocess.PIPE)
         edge = LocalEdge(context, f"ipc://{tmp_path}/edge", True, 1)
