@@ -1,14 +1,13 @@
 //! Authentication: a node serves clients with a valid access key, and other clients fail fast with a clear error.
 
-mod support;
-
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::{Client, Reason};
-use support::{danube_raft, Cluster};
 use tempfile::TempDir;
 use tokio::time::timeout;
+
+use crate::support::{danube_raft, Cluster};
 
 /// The request timeout. An authentication failure must be reported much sooner.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,16 +1,15 @@
 //! Endpoints that are not nodes, frozen nodes, and cancelled requests.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::{Client, Reason};
-use support::Cluster;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
+
+use crate::support::Cluster;
 
 /// The request timeout. A request that waits for another request's timeout takes this long.
 const WAIT_LIMIT: Duration = Duration::from_secs(120);

@@ -1,7 +1,4 @@
 //! The behaviour that Danube's brokers rely on.
-#![cfg(feature = "danube")]
-
-mod support;
 
 use std::time::Duration;
 
@@ -11,8 +8,9 @@ use danube_raft_client::danube::{Identity, Leadership, Nodes, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::json;
-use support::{eventually, wait_until, Cluster};
 use tokio::time::timeout;
+
+use crate::support::{eventually, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 

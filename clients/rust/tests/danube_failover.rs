@@ -1,20 +1,17 @@
 //! A broker that has been unresponsive gives up its leadership, and stops before it deletes a topic that has failed
 //! over.
-#![cfg(feature = "danube")]
-
-mod danube_support;
-mod support;
 
 use danube_core::metadata::{MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store};
-use danube_support::{
-    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
-};
 use futures_util::StreamExt as _;
 use serde_json::{json, Value};
-use support::{eventually, wait_until, Cluster};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
+
+use crate::danube_support::{
+    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
+};
+use crate::support::{eventually, wait_until, Cluster};
 
 const MARKER: &str = "/cluster/unassigned/default/t";
 const REGISTRATION: &str = "/cluster/register/1";

@@ -1,8 +1,4 @@
 //! A broker stops when the store's history changes, and only then.
-#![cfg(feature = "danube")]
-
-mod danube_support;
-mod support;
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
@@ -10,13 +6,14 @@ use std::process::{Command, Stdio};
 use danube_core::metadata::{MetaOptions, MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store, STALE_BROKER_EXIT_CODE};
 use danube_raft_client::Client;
-use danube_support::{
-    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
-};
 use futures_util::future::join_all;
 use serde_json::{json, Value};
-use support::{danube_raft, wait_until, Cluster};
 use tokio::time::timeout;
+
+use crate::danube_support::{
+    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
+};
+use crate::support::{danube_raft, eventually, wait_until, Cluster, Node};
 
 fn run(cluster: &Cluster, command: &str) {
     let command = command.replace("ENDPOINTS", &cluster.endpoints());
@@ -171,7 +168,7 @@ async fn failover_outage_and_compaction_do_not_stop_a_broker() {
             .await
             .unwrap();
         let read = async || read_json(&client, ASSIGNMENT).await;
-        support::eventually(read, |value| *value == Some(json!(round))).await;
+        eventually(read, |value| *value == Some(json!(round))).await;
     };
     assert_running().await;
     let leader = cluster.leader(&client).await;
@@ -180,8 +177,8 @@ async fn failover_outage_and_compaction_do_not_stop_a_broker() {
     client.compact(client.revision().await.unwrap()).await.unwrap();
     leader.restart();
     assert_running().await;
-    cluster.nodes.iter_mut().for_each(support::Node::kill);
-    cluster.nodes.iter_mut().for_each(support::Node::restart);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(Node::restart);
     assert_running().await;
 }
 
@@ -196,7 +193,11 @@ async fn default_stop_handler_exits_the_process() {
     }
     let mut cluster = start_node().await;
     let mut broker = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "default_stop_handler_exits_the_process", "--nocapture"])
+        .args([
+            "--exact",
+            "danube_history::default_stop_handler_exits_the_process",
+            "--nocapture",
+        ])
         .env("BROKER_ENDPOINTS", cluster.endpoints())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -1,7 +1,4 @@
 //! Brokers recover from outages of the nodes and from changes of the leading broker.
-#![cfg(feature = "danube")]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +7,9 @@ use danube_raft_client::danube::{Leadership, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::{json, Value};
-use support::{wait_until, Cluster};
 use tokio::time::timeout;
+
+use crate::support::{wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Longer than two rounds of repeated events.

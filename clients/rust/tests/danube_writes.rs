@@ -1,21 +1,17 @@
 //! A broker's writes outlast outages, are applied at most once, and never replace a newer value.
-#![cfg(feature = "danube")]
-
-mod danube_support;
-mod support;
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use danube_core::metadata::MetadataStore as _;
 use danube_raft_client::Kind;
-use danube_support::{read_json, start_node, Broker, Link, ASSIGNMENT, REQUEST_TIMEOUT, WAIT_LIMIT};
 use futures_util::future::join_all;
 use futures_util::FutureExt as _;
 use serde_json::json;
-use support::eventually;
 use tokio::time::{sleep, timeout};
+
+use crate::danube_support::{read_json, start_node, Broker, Link, ASSIGNMENT, REQUEST_TIMEOUT, WAIT_LIMIT};
+use crate::support::{eventually, seeds};
 
 const STORAGE_STATE_KEY: &str = "/danube/storage/topics/default/t/state";
 const MARKER: &str = "/cluster/unassigned/default/t";
@@ -242,13 +238,11 @@ async fn write_under_faults(brokers: &[Broker], seed: u64) -> Vec<Write> {
 
 #[tokio::test]
 async fn random_writes_under_faults_match_the_event_log() {
-    let env_number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first_seed = env_number("DANUBE_SEED").unwrap_or_else(|| RandomState::new().hash_one(0) >> 32);
     let cluster = start_node().await;
     let client = cluster.client();
     let brokers = join_all((0..3).map(|_| Broker::start(&cluster))).await;
-    for seed in first_seed..first_seed + env_number("DANUBE_SEEDS").unwrap_or(1) {
-        println!("DANUBE_SEED={seed}");
+    for seed in seeds(1, 20) {
+        println!("SEEDS={seed}..{}", seed + 1);
         let mut log = client.watch(&format!("/{seed}/")).await.unwrap();
         let writes = write_under_faults(&brokers, seed).await;
         client.put(&format!("/{seed}/end"), "").await.unwrap();

@@ -1,13 +1,11 @@
 //! Runs the example programs against a node and checks their output.
 
-mod support;
-
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use support::Cluster;
+use crate::support::Cluster;
 
 /// Cargo builds the examples before it runs the tests.
 fn example(name: &str, endpoints: &str) -> Command {

@@ -1,15 +1,14 @@
 //! No write is lost or duplicated when nodes and clients are killed.
 
-mod support;
-
 use std::process::Stdio;
 use std::time::Duration;
 
 use danube_raft_client::{Client, Kind, State};
-use support::Cluster;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
+
+use crate::support::Cluster;
 
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 const TASKS: usize = 50;
@@ -91,7 +90,7 @@ async fn lock_passes_to_a_waiter_when_the_holder_process_is_paused() {
     let mut holder = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "lock_passes_to_a_waiter_when_the_holder_process_is_paused",
+            "faults::lock_passes_to_a_waiter_when_the_holder_process_is_paused",
             "--nocapture",
         ])
         .env(HOLDER_ENDPOINTS, cluster.endpoints())

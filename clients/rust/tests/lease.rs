@@ -1,13 +1,12 @@
 //! Leases and locks against real nodes.
 
-mod support;
-
 use std::future::pending;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::{Client, Reason, State, Step, Transaction};
-use support::Cluster;
 use tokio::time::{sleep, timeout};
+
+use crate::support::Cluster;
 
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 /// Long enough that a renewal can be more than a second late on a busy machine.

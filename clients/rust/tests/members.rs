@@ -1,11 +1,10 @@
 //! Membership changes and leadership transfer.
 
-mod support;
-
 use std::time::Duration;
 
 use danube_raft_client::{Member, Reason};
-use support::{eventually, Cluster};
+
+use crate::support::{eventually, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 

@@ -1,11 +1,10 @@
 //! Mirrors against real nodes.
 
-mod support;
-
 use std::time::Duration;
 
 use danube_raft_client::{Reason, State};
-use support::{wait_until, Cluster};
+
+use crate::support::{wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 

@@ -1,11 +1,10 @@
 //! Reads and writes.
 
-mod support;
-
 use std::time::Duration;
 
 use danube_raft_client::{Condition, Expected, Output, Reason, Step, SwapResult, Transaction};
-use support::Cluster;
+
+use crate::support::Cluster;
 
 #[tokio::test]
 async fn put_get_and_delete_round_trip() {

@@ -1,13 +1,12 @@
 //! Watches against real nodes deliver every change exactly once, in order and in complete revisions.
 
-mod support;
-
 use std::time::Duration;
 
 use danube_raft_client::{Client, Event, Kind, Output, Reason, State, Step, Transaction, Watch};
 use futures_util::future::join_all;
-use support::{wait_until, Cluster};
 use tokio::time::timeout;
+
+use crate::support::{wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
@@ -122,10 +121,11 @@ async fn client_can_exceed_the_watch_limit_of_one_connection() {
     }
 }
 
-const KEY_COUNT: usize = 100_000;
+/// The events of this many long keys are twice the watch's credit.
+const KEY_COUNT: usize = 20_000;
 
 async fn write_many(store: &Client) {
-    let keys: Vec<_> = (0..KEY_COUNT).map(|number| format!("/many/{number}")).collect();
+    let keys: Vec<_> = (0..KEY_COUNT).map(|number| format!("/many/{number:0100}")).collect();
     let transactions: Vec<_> = keys
         .chunks(125)
         .map(|keys| Transaction::default().then(keys.iter().map(|key| Step::put(key, ""))))

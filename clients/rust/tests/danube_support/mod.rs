@@ -1,5 +1,4 @@
 //! A single node, and brokers whose network connection to it can fail.
-#![allow(dead_code)]
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -20,7 +20,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
-use crate::history::{Entry, State};
+use super::history::{Entry, State};
 use crate::support::{free_address, SETTLE_TIMEOUT};
 
 pub const LEADER_LEASE: Duration = Duration::from_secs(3);

@@ -14,9 +14,9 @@ use danube_raft_client::{Client, Error, Lease, Mirror, Record, Result, State, St
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 
-use crate::scheduler::Random;
+use super::scheduler::Random;
+use super::TTL;
 use crate::support::eventually;
-use crate::TTL;
 
 const KEYS: usize = 8;
 const LOCKS: usize = 4;

@@ -17,9 +17,9 @@ use futures_util::FutureExt as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use crate::model::{Model, Operation, Outcome};
+use super::model::{Model, Operation, Outcome};
+use super::{connect, DELAY, WAIT_LIMIT};
 use crate::support::Cluster;
-use crate::{connect, DELAY, WAIT_LIMIT};
 
 const WORKERS: usize = 2;
 const BLOCKING_TASKS: usize = 20;

@@ -1,18 +1,30 @@
 //! Starts real danube-raft nodes for a test. The nodes exit with the test, even if it panics or is killed.
-#![allow(dead_code)]
+//!
+//! The nodes of a cluster run as `danube-raft node start`. A single node runs in the threads of one process, which a
+//! client cannot tell apart, and which starts in a third of the CPU time.
+#![cfg_attr(not(feature = "migrate"), allow(dead_code))]
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::Client;
 use tempfile::TempDir;
 
 const DANUBE_RAFT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/run");
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.venv/bin/python");
+/// Takes the options of `node start`.
+const NODE_IN_THREADS: &str = r#"
+import sys, threading, danube_raft
+options = (option.removeprefix("--").split("=", 1) for option in sys.argv[1:])
+danube_raft.Node(threads=True, **{name.replace("-", "_"): value for name, value in options}).start(600)
+threading.Event().wait()"#;
 /// Runs its arguments until stdin closes, which happens when the test exits. A frozen node is resumed first.
 const RUN_UNTIL_STDIN_CLOSES: &str = r#"
 "$@" & node=$!
@@ -24,6 +36,19 @@ wait "$node""#;
 
 /// The limit for a state that a cluster reaches asynchronously.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The seeds of a search: `short` seeds from 0 by default, `long` seeds from 17 with `SEEDS=17`, and exactly the given
+/// range with `SEEDS=17..20`.
+pub fn seeds(short: u64, long: u64) -> Range<u64> {
+    let Ok(text) = std::env::var("SEEDS") else {
+        return 0..short;
+    };
+    let parse = |number: &str| number.parse::<u64>().expect("SEEDS is FIRST or FIRST..END");
+    match text.split_once("..") {
+        Some((first, end)) => parse(first)..parse(end),
+        None => parse(&text)..parse(&text) + long,
+    }
+}
 
 /// Polls until `condition` holds. Panics after `limit`.
 pub async fn wait_until(limit: Duration, condition: impl Fn() -> bool) {
@@ -72,6 +97,7 @@ pub fn danube_raft(directory: &Path, arguments: &[&str]) {
 
 pub struct Node {
     pub endpoint: String,
+    command: &'static [&'static str],
     arguments: Vec<String>,
     log_path: PathBuf,
     shell: Option<Child>,
@@ -83,9 +109,11 @@ impl Node {
     fn start(&mut self) {
         let log = File::options().create(true).append(true).open(&self.log_path).unwrap();
         let mut shell = Command::new("sh")
-            .args(["-c", RUN_UNTIL_STDIN_CLOSES, "sh", DANUBE_RAFT, "node", "start"])
+            .args(["-c", RUN_UNTIL_STDIN_CLOSES, "sh"])
+            .args(self.command)
             .args(&self.arguments)
             .env("DANUBE_RAFT_LOG_LEVEL", "warning")
+            .env_remove("PYTHONDONTWRITEBYTECODE")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
@@ -154,12 +182,13 @@ impl Drop for Node {
     }
 }
 
-/// Returns a free address that no other test gets. The port is below the kernel's ephemeral range.
+/// Returns a free address that no other test gets. The port is below those of the Python tests, which may
+/// run at the same time, and below the kernel's ephemeral range.
 pub fn free_address() -> String {
     static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
     loop {
         let offset = u32::from(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed));
-        let address = format!("127.0.0.1:{}", 10_000 + (std::process::id() * 97 + offset) % 20_000);
+        let address = format!("127.0.0.1:{}", 8_000 + (std::process::id() * 97 + offset) % 2_000);
         if TcpListener::bind(&address).is_ok() {
             return address;
         }
@@ -178,7 +207,13 @@ impl Cluster {
 
     /// Starts nodes with additional command-line options.
     pub fn start_with(count: usize, options: &[&str]) -> Cluster {
+        static PREPARE_PYTHON: Once = Once::new();
         let directory = TempDir::new().unwrap();
+        PREPARE_PYTHON.call_once(|| danube_raft(directory.path(), &["--version"]));
+        let command: &[&str] = match count {
+            1 => &[PYTHON, "-P", "-c", NODE_IN_THREADS],
+            _ => &[DANUBE_RAFT, "node", "start"],
+        };
         let addresses: Vec<String> = (0..2 * count).map(|_| free_address()).collect();
         let (raft_addresses, client_addresses) = addresses.split_at(count);
         let mut nodes: Vec<Node> = (0..count)
@@ -197,6 +232,7 @@ impl Cluster {
                 let log_path = directory.path().join(format!("{index}.log"));
                 Node {
                     endpoint: client_addresses[index].clone(),
+                    command,
                     arguments,
                     log_path,
                     shell: None,
@@ -218,6 +254,7 @@ impl Cluster {
         arguments[2] = format!("--client-listen={endpoint}");
         let mut node = Node {
             endpoint,
+            command: self.nodes[0].command,
             arguments,
             log_path: self.directory.path().join(format!("{index}.log")),
             shell: None,

@@ -1,13 +1,10 @@
 //! Runs `danube-raft-migrate` between fake brokers and real nodes.
 //!
 //! The invariant is that the tool exits with 0 only if the destination equals the brokers' final state, and that every
-//! failure leaves either running brokers or a file from which the tool can resume. `MIGRATE_SEEDS` sets the number of
-//! seeds.
+//! failure leaves either running brokers or a file from which the tool can resume.
 
 mod brokers;
 mod history;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -25,7 +22,8 @@ use tonic::transport::{Certificate, Identity};
 
 use brokers::{bind_listener, Brokers, LEADER_LEASE, TOKEN};
 use history::State;
-use support::{danube_raft, eventually, free_address, Cluster};
+
+use crate::support::{danube_raft, eventually, free_address, seeds, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 const PROMPT: &str = "Stop all brokers now";
@@ -172,7 +170,7 @@ impl Migration {
     async fn stop_until_final(&mut self) {
         self.brokers.stop_all();
         let read = || std::fs::read_to_string(self.file()).unwrap();
-        support::wait_until(WAIT_LIMIT, || read().contains("\"is_final\": true")).await;
+        wait_until(WAIT_LIMIT, || read().contains("\"is_final\": true")).await;
     }
 
     async fn assert_migrated(&self, store: &Client) {
@@ -214,8 +212,8 @@ async fn settled_revision(store: &Client) -> u64 {
 async fn migration_matches_the_model_for_random_writes_and_interruptions() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
-    for seed in 0..std::env::var("MIGRATE_SEEDS").map_or(8, |count| count.parse().unwrap()) {
-        eprintln!("seed {seed}");
+    for seed in seeds(4, 40) {
+        eprintln!("SEEDS={seed}..{}", seed + 1);
         store.delete_prefix("/").await.unwrap();
         // Counters cannot be deleted, so each seed has its own prefix for them.
         let mut expected = contents(&store).await;

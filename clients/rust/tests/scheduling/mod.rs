@@ -4,18 +4,16 @@
 
 mod model;
 mod scheduler;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::future::IntoFuture as _;
-use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
 use danube_raft_client::{Client, State};
 use futures_util::future::try_join_all;
 use futures_util::FutureExt as _;
-use support::Cluster;
+
+use crate::support::{seeds, Cluster};
 
 /// The request timeout is the default of 5 s.
 const DELAY: Duration = Duration::from_secs(6);
@@ -32,22 +30,14 @@ async fn connect(cluster: &Cluster) -> Client {
     Client::builder(&cluster.endpoints()).key_file("").build().unwrap()
 }
 
-fn seeds() -> Range<u64> {
-    let text = std::env::var("SCHEDULING_SEEDS").unwrap_or_else(|_| format!("0..{CONCURRENT_SEEDS}"));
-    let (start, end) = text
-        .split_once("..")
-        .expect("SCHEDULING_SEEDS is a range, such as 0..100");
-    start.parse().unwrap()..end.parse().unwrap()
-}
-
 #[test]
 fn randomly_scheduled_operations_match_the_model() {
     let cluster = &Cluster::start(3);
-    for seeds in seeds().collect::<Vec<_>>().chunks(CONCURRENT_SEEDS) {
+    for seeds in seeds(2, 20).collect::<Vec<_>>().chunks(CONCURRENT_SEEDS) {
         thread::scope(|scope| {
             for &seed in seeds {
                 // A panic prints the name of its thread.
-                let thread = thread::Builder::new().name(format!("SCHEDULING_SEEDS={seed}..{}", seed + 1));
+                let thread = thread::Builder::new().name(format!("SEEDS={seed}..{}", seed + 1));
                 thread
                     .spawn_scoped(scope, move || scheduler::run(cluster, seed))
                     .unwrap();
