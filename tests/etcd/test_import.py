@@ -28,6 +28,8 @@ from danube_raft_cli.migrate.user_copy import UserCopy
 from danube_raft_cli.progress import ProgressBar
 from tests.etcd.gateway import post_json
 
+pytestmark = pytest.mark.process
+
 PUT = EtcdMethod("/etcdserverpb.KV/Put", "kv/put")
 DELETE = EtcdMethod("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
 COMPACT = EtcdMethod("/etcdserverpb.KV/Compact", "kv/compaction")

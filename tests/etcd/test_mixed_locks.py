@@ -189,6 +189,7 @@ def test_lock_passes_in_arrival_order_among_all_kinds_of_clients(seed, monkeypat
     assert all(counts[name] for name in ("native", "Lock", "Campaign", "recipe", "collision")), counts
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("command", "value"), [(("lock", "/lock"), None), (("elect", "/election", "b1"), "b1")])
 def test_python_client_waits_for_etcdctl_and_sees_it_as_leader(find_executable, request, command, value):
     etcdctl_path, name = find_executable("bin/etcdctl"), command[1]

@@ -27,6 +27,8 @@ from danube_raft_cli.etcd_command.options import (
 from danube_raft_cli.etcd_command.translation import translate
 from danube_raft_cli.etcd_command.usage import format_help
 
+pytestmark = pytest.mark.process
+
 SEEDS = series(100, long=500)
 SAMPLES = {
     values.BOOL: ["true", "T", "0", "False", "tRUE", "yes", ""],

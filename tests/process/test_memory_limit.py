@@ -11,6 +11,8 @@ from danube_raft.errors import NoSpace, Rejected
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 from tests.etcd.gateway import post_json
 
+pytestmark = pytest.mark.process
+
 VALUE = "v" * 1_000_000
 FRAME_LIMIT_HOOK = """
 import sys

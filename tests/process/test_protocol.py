@@ -28,6 +28,8 @@ from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
 
+pytestmark = pytest.mark.process
+
 PROTOCOL_DOC = Path(__file__).parents[2] / "docs" / "protocol.md"
 RESPONSE_TIMEOUT_MS = 20_000
 STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")

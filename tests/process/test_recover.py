@@ -11,6 +11,8 @@ from real_node import RealNode
 from danube_raft.errors import Compacted
 from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
 
+pytestmark = pytest.mark.process
+
 KEY_COUNT = 23
 """The number of keys that `populate` writes, including the counter's mark."""
 

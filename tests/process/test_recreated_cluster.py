@@ -2,9 +2,12 @@
 
 import shutil
 
+import pytest
 from real_node import RealNode, until
 
 from danube_raft import State
+
+pytestmark = pytest.mark.process
 
 TTL_MS = 15_000
 

@@ -17,6 +17,8 @@ from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.revision_order import KeyChange
 from danube_raft_cli.progress import ProgressBar
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory):
