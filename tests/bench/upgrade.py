@@ -44,7 +44,9 @@ WAIT_LIMIT_S = 60.0
 """The time limit for the clients to exit, and for collecting digests."""
 
 
-def released_cluster(directory: Path, old: Release, **settings: object) -> RealCluster:
+def released_cluster(
+    directory: Path, old: Release, snapshot_log_bytes: int = 100_000, **settings: object
+) -> RealCluster:
     """Create a three-node cluster that runs the release `old` once it is started.
 
     The nodes take frequent snapshots, so that each version restarts from a snapshot of the other. They request no
@@ -52,7 +54,7 @@ def released_cluster(directory: Path, old: Release, **settings: object) -> RealC
     """
     cluster = RealCluster(
         directory,
-        snapshot_log_bytes=100_000,
+        snapshot_log_bytes=snapshot_log_bytes,
         snapshot_backoff_max_ms=200,
         snapshot_tail_entries=10,
         digest_ms=0,

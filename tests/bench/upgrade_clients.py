@@ -31,7 +31,7 @@ from danube_raft import AsyncMetadataStore, DanubeRaftError, Key, when
 WRITERS = 4
 KEYS = WRITERS + 2
 """Every client except the watcher writes one key."""
-PAUSE_S = 0.05
+PAUSE_S = float(os.environ.get("UPGRADE_PAUSE_S", "0.05"))
 """The pause between two iterations of a client."""
 TIME_SCALE = int(os.environ.get("UPGRADE_TIME_SCALE", "1"))
 """Multiplies the timeout and the TTL, for a test that shares the machine with other work."""

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from real_cluster import RealCluster
-from release import CHECKOUT, ReleaseUnavailableError, extract_release
+from release import CHECKOUT, load_release
 
 from danube_raft.wire.entry import VOTER, Configuration, EtcdMember, Member, pack_configuration
 from tests.bench.upgrade import check_digests, raise_level, reach_level, replace_node
@@ -21,12 +21,9 @@ sys.stdout.buffer.write(pack_configuration(unpack_configuration(sys.stdin.buffer
 """
 
 
-@pytest.fixture(scope="module")
-def old_release(tmp_path_factory):
-    try:
-        return extract_release("0.3.0", tmp_path_factory.mktemp("release"))
-    except ReleaseUnavailableError as error:
-        pytest.skip(str(error))
+@pytest.fixture
+def old_release():
+    return load_release("0.3.0")
 
 
 def test_old_release_reads_the_members_of_a_configuration_with_a_table(old_release):

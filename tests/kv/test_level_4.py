@@ -10,7 +10,7 @@ import seeded_log
 from kv_driver import Driver, dump, request
 from kv_snapshots import encode_snapshot
 from payloads import payload
-from release import ReleaseUnavailableError, extract_release
+from release import load_release
 from stepped_kv import batch, machine_after, members
 
 from danube_raft import errors
@@ -39,11 +39,8 @@ credentials = pytest.mark.parametrize("sender", [ACCESS_KEY, CERTIFICATE], ids=[
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
-def test_released_levels_apply_a_log_as_the_release_does(version, tmp_path):
-    try:
-        release = extract_release(version, tmp_path)
-    except ReleaseUnavailableError as error:
-        pytest.skip(str(error))
+def test_released_levels_apply_a_log_as_the_release_does(version):
+    release = load_release(version)
     levels = range(1, release.feature_level + 1)
     output = subprocess.check_output(
         [sys.executable, seeded_log.__file__, *map(str, levels)],

@@ -39,16 +39,17 @@ class PermissionMatrix:
 
     def __init__(self, directory, etcd_nodes):
         self._directory = directory
-        self._ports = free_ports(len(etcd_nodes))
+        self._ports = dict(zip(etcd_nodes, free_ports(len(etcd_nodes)), strict=True))
         issue(directory, "ca", is_ca=True)
         for name in ("host1", *ALLOWED):
             issue(directory, name, "ca")
-        for node, port in zip(etcd_nodes, self._ports, strict=True):
+        for node, port in self._ports.items():
             node_settings = {"etcd_listen": f"127.0.0.1:{port}", **settings(directory)}
             node.environment |= {f"DANUBE_RAFT_{name.upper()}": value for name, value in node_settings.items()}
 
     def check(self, nodes, has_etcd_ports):
         """Each node allows exactly `ALLOWED`."""
+        ports = [self._ports[node] for node in nodes if has_etcd_ports and node in self._ports]
         for name, allowed in ALLOWED.items():
             for node in nodes:
                 with node.store(
@@ -58,7 +59,7 @@ class PermissionMatrix:
                         node.name
                     )
             context = client_context(self._directory, name)
-            for port in self._ports if has_etcd_ports else ():
+            for port in ports:
                 with closing(HTTPSConnection("localhost", port, context=context, timeout=START_S)) as connection:
                     until(lambda: _try_connect(connection), "the etcd port", START_S)
                     assert {

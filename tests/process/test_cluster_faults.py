@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import pytest
 from fault_scenarios import SCENARIOS
-from history import UNCERTAIN, History
+from history import TEST_PAUSE_S, UNCERTAIN, History
 from history_checks import Fault, check_history
 from real_cluster import RealCluster, hold_for
 from real_node import is_within_limit
@@ -120,7 +120,7 @@ def test_cluster_recovers_from_fault_and_client_history_stays_consistent(name, c
 
 
 def run_case(name, case, cluster):
-    history, manual_starts = History(name, cluster.endpoints), cluster.manual_restarts
+    history, manual_starts = History(name, cluster.endpoints, pause_s=TEST_PAUSE_S), cluster.manual_restarts
     try:
         history.start()
         faults, recovery_times = zip(*(run_round(case, cluster, history) for _ in range(ROUNDS)), strict=True)

@@ -11,7 +11,7 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-from history import History
+from history import TEST_PAUSE_S, History
 from history_checks import check_history
 from ports import free_ports
 from real_cluster import RealCluster
@@ -70,7 +70,7 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
             node_1.arguments = seeds
             node_1.start()
 
-            history = History("members", cluster.endpoints, permanent_endpoints=[node_1.endpoint])
+            history = History("members", cluster.endpoints, permanent_endpoints=[node_1.endpoint], pause_s=TEST_PAUSE_S)
             try:
                 history.start()
                 result = node_2.run(*shlex.split(command)[1:])

@@ -5,7 +5,7 @@ import shutil
 import pytest
 from real_cluster import RealCluster
 from real_node import START_S, RealNode, until
-from release import ReleaseUnavailableError, extract_release
+from release import load_release
 
 from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 
@@ -74,10 +74,7 @@ def test_node_with_conflicting_log_exits_and_its_keys_are_restorable(tmp_path):
 
 
 def test_upgraded_node_detects_conflict_with_0_3_0_leader(tmp_path):
-    try:
-        old_release = extract_release("0.3.0", tmp_path / "release")
-    except ReleaseUnavailableError as error:
-        pytest.skip(str(error))
+    old_release = load_release("0.3.0")
     cluster = RealCluster(tmp_path)
     for node in cluster.nodes:
         node.release = old_release.variables

@@ -13,7 +13,6 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from doctest import ELLIPSIS, OutputChecker
-from functools import cache
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
@@ -24,7 +23,8 @@ from compatibility_fixtures import FIXTURES_DIR
 from ports import free_ports
 from real_cluster import RealCluster
 from real_node import PROCESSES, START_S, RealNode, until
-from release import CHECKOUT, RELEASES, ReleaseUnavailableError, extract_release
+from release import CHECKOUT, OLDEST_AND_NEWEST, RELEASES, load_release
+from seeds import is_long_run
 
 from danube_raft import Key, MetadataStore, Prefix, when
 from danube_raft.client.core.operation import Request
@@ -193,12 +193,15 @@ DOWNGRADE_REMEDIES = (REMEDY, "start the version of danube-raft that wrote it, o
 CHANGE_MS = 60_000
 BUSY_TIMEOUT_MS = 30_000
 """The request timeout while nodes restart under load. An election on a busy machine can outlast the default."""
-INTRUDER_PAUSE_S = 0.5
+INTRUDER_PAUSE_S = 2.0
 """The pause between two rounds of an intruder."""
+CLIENT_VARIABLES = {"UPGRADE_TIME_SCALE": "4", "UPGRADE_PAUSE_S": "0.05" if is_long_run() else "0.5"}
 COMMAND_LINE = """
-import io, shlex, sys
+import functools, io, shlex, sys
+import danube_raft_cli.main
 from danube_raft_cli.main import main
 
+danube_raft_cli.main.get_command = functools.cache(danube_raft_cli.main.get_command)
 sys.stderr = sys.stdout
 for line in sys.stdin.read().splitlines():
     print("$", line, flush=True)
@@ -253,22 +256,8 @@ with MetadataStore(endpoints) as store, store.watch("/") as from_now, store.mirr
 """Makes the store write its own records, and prints the decoded values of all keys for each way of reading them."""
 
 
-@pytest.fixture(scope="module")
-def load_release(tmp_path_factory):
-    """A function that returns the release of a version."""
-
-    @cache
-    def release(version):
-        try:
-            return extract_release(version, tmp_path_factory.mktemp("release"))
-        except ReleaseUnavailableError as error:
-            pytest.skip(str(error))
-
-    return release
-
-
-@pytest.fixture(params=RELEASES)
-def old_release(request, load_release):
+@pytest.fixture(params=OLDEST_AND_NEWEST)
+def old_release(request):
     return load_release(request.param)
 
 
@@ -315,7 +304,9 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-def test_clients_of_older_releases_work_with_current_node(old_release, tmp_path):
+@pytest.mark.parametrize("version", RELEASES)
+def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
+    old_release = load_release(version)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", "python", "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
@@ -357,7 +348,7 @@ def check_restore_of_leased_key(shell, node):
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
-def test_clients_of_older_releases_read_watch_and_mirror_every_key(data, load_release, tmp_path):
+def test_clients_of_older_releases_read_watch_and_mirror_every_key(data, tmp_path):
     """Every record that the store or its commands write is JSON. The data of 0.2.0 has an empty counter mark."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = str(keys.write_admin(tmp_path / "admin.key"))
@@ -435,7 +426,7 @@ def purge_log(node):
         until(is_purged, "a purged log")
 
 
-def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(load_release, tmp_path):
+def test_feature_level_3_requires_all_nodes_upgraded_and_operator_action(tmp_path):
     """Before the level rises, all nodes reject what needs it.
 
     Afterwards, release 0.2.0 rejects both the log and the snapshots.
@@ -553,34 +544,34 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     """
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path)
+    cluster = released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000, nodes=4, cluster_key_file=keys.path)
     late_node = cluster.nodes.pop()
     cluster.endpoints.pop()
     cluster.update_seeds()
-    first, *others = cluster.nodes
+    first, middle, last = cluster.nodes
     late_node.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
     monkeypatch.setenv("DANUBE_RAFT_TIMEOUT", f"{BUSY_TIMEOUT_MS}ms")
 
-    # Below level 2 no etcd port opens.
+    # Below level 2 no etcd port opens. The matrix is costly, so each stage checks one node of each version.
     has_etcd_ports = old_release.feature_level > 1
-    matrix = permission_matrix.PermissionMatrix(tmp_path, cluster.nodes if has_etcd_ports else others[-1:])
+    matrix = permission_matrix.PermissionMatrix(tmp_path, [first, last] if has_etcd_ports else [last])
 
     def upgrade():
         check_commands(old_release, tmp_path, "before", 1)
-        matrix.check(cluster.nodes, has_etcd_ports)
+        matrix.check([first], has_etcd_ports)
         for release in (CHECKOUT, old_release):
             replace_node(first, release)
             check_digests(cluster)
-        for node in others:
+        for node in (middle, last):
             replace_node(node, CHECKOUT)
         check_commands(old_release, tmp_path, "mixed", 2)
-        matrix.check(cluster.nodes, has_etcd_ports)
+        matrix.check([first, last], has_etcd_ports)
         replace_node(first, CHECKOUT)
         await_level(cluster, old_release.feature_level)
         raise_level(cluster)
         check_commands(old_release, tmp_path, "raised", 3)
-        matrix.check(cluster.nodes, has_etcd_ports=True)
+        matrix.check([last], has_etcd_ports=True)
 
     with ExitStack() as stack:
         stack.push(late_node)
@@ -595,7 +586,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
         ]
         broker = str(tmp_path / "broker.key")
         result = run_under_client_load(
-            cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker, UPGRADE_TIME_SCALE="4"
+            cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker, **CLIENT_VARIABLES
         )
         check_ids(result.ids)
         stop_event.set()

@@ -4,9 +4,10 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from history import History
+from history import TEST_PAUSE_S, History
 from history_checks import check_all
-from release import CHECKOUT, ReleaseUnavailableError, extract_release
+from release import CHECKOUT, load_release
+from seeds import is_long_run
 
 from tests.bench.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
 
@@ -14,14 +15,11 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
 def test_history_of_rolling_upgrade_is_linearizable(tmp_path):
-    try:
-        old_release = extract_release(LATEST_RELEASE, tmp_path / "release")
-    except ReleaseUnavailableError as error:
-        pytest.skip(str(error))
+    old_release = load_release(LATEST_RELEASE)
     steps = []
-    with released_cluster(tmp_path, old_release) as cluster:
+    with released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000) as cluster:
         hold_level(cluster, old_release)
-        history = History("upgrade", cluster.endpoints)
+        history = History("upgrade", cluster.endpoints, pause_s=TEST_PAUSE_S)
 
         def run_step(change, *arguments):
             steps.append(SimpleNamespace(started_at=time.monotonic()))
@@ -38,7 +36,8 @@ def test_history_of_rolling_upgrade_is_linearizable(tmp_path):
             history.start()
             for node in cluster.nodes:
                 run_step(replace_node, node, CHECKOUT)
-                run_step(kill_and_restart_leader)
+                if node is cluster.nodes[1] or is_long_run():
+                    run_step(kill_and_restart_leader)
             run_step(raise_level, cluster)
             run_step(kill_and_restart_leader)
             history.finish()

@@ -21,6 +21,7 @@ import time
 from typing import NamedTuple
 
 from real_node import until
+from seeds import is_long_run
 
 from danube_raft import MetadataStore, Revision
 from danube_raft.errors import DanubeRaftError, Uncertain
@@ -33,6 +34,8 @@ takes as long again to restart. A client of only that node therefore waits for m
 SHORT_TIMEOUT_MS = 50
 PAUSE_S = 0.02
 """The pause between a client's operations, which leaves CPU time for elections and for other tests."""
+TEST_PAUSE_S = PAUSE_S if is_long_run() else 0.2
+"""The pause for a test whose nodes restart, which takes longer the more CPU time the clients use."""
 
 PUT, SWAP, ALLOCATE_ID, READ, SESSION_READ = "put", "swap", "allocate id", "read", "session read"
 WRITES = (PUT, SWAP)
@@ -74,7 +77,7 @@ class Recorder(threading.Thread):
     own write from a node that may not have applied it yet.
     """
 
-    def __init__(self, history, name, store, stopping, *, rotating_endpoints=0):
+    def __init__(self, history, name, store, stopping, *, pause_s=PAUSE_S, rotating_endpoints=0):
         super().__init__(name=name, daemon=True)
         self._keys = [f"/{history}/{key}" for key in KEYS]
         self._counter = history
@@ -82,6 +85,7 @@ class Recorder(threading.Thread):
         self.failure = None
         self._store = store
         self._stopping = stopping
+        self._pause_s = pause_s
         self._rotating_endpoints = rotating_endpoints
         # The sequence of keys is the same in every run.
         self._random = random.Random(name)
@@ -95,7 +99,7 @@ class Recorder(threading.Thread):
         try:
             for number, action in enumerate(itertools.cycle(self._actions)):
                 starts_cycle = number % len(self._actions) == 0
-                if self._stopping.wait(PAUSE_S if starts_cycle or not self._rotating_endpoints else 0):
+                if self._stopping.wait(self._pause_s if starts_cycle or not self._rotating_endpoints else 0):
                     return
                 if self._rotating_endpoints:
                     # The endpoint order is private to the store, but this client must override it.
@@ -203,10 +207,11 @@ class History:
     (`failover_clients`), and the only endpoint of another (`pinned_clients`), which keeps using it even during a
     partition. One more client rotates through the nodes. Two clients have a short timeout: one can fail over, and the
     other has a single endpoint. Only nodes that remain until the end may have dedicated clients. `permanent_endpoints`
-    lists them, and defaults to all nodes.
+    lists them, and defaults to all nodes. `pause_s` is the pause of the clients with the long timeout. The others
+    must not sleep through an election.
     """
 
-    def __init__(self, name, endpoints, long_timeout_ms=LONG_TIMEOUT_MS, permanent_endpoints=None):
+    def __init__(self, name, endpoints, long_timeout_ms=LONG_TIMEOUT_MS, permanent_endpoints=None, pause_s=PAUSE_S):
         self._name = name
         self._endpoints = endpoints
         self._long_timeout_ms = long_timeout_ms
@@ -216,18 +221,18 @@ class History:
         with self._open(endpoints) as store:
             self.first_revision = store.put(f"/{name}/begin", ["begin", 1]).revision + 1
         self.failover_clients = [
-            self._client(f"failover client {position}", [*endpoints[position:], *endpoints[:position]])
+            self._client(f"failover client {position}", [*endpoints[position:], *endpoints[:position]], pause_s=pause_s)
             for position in range(len(endpoints))
         ]
         self.pinned_clients = [
-            self._client(f"pinned client {position}", [endpoint])
+            self._client(f"pinned client {position}", [endpoint], pause_s=pause_s)
             for position, endpoint in enumerate(permanent_endpoints)
         ]
         self.short_timeout_clients = [
             self._client("short-timeout failover client", endpoints, SHORT_TIMEOUT_MS),
             self._client("short-timeout pinned client", permanent_endpoints[-1:], SHORT_TIMEOUT_MS),
         ]
-        rotating_client = self._client("rotating client", endpoints, rotating_endpoints=len(endpoints))
+        rotating_client = self._client("rotating client", endpoints, pause_s=pause_s, rotating_endpoints=len(endpoints))
         self.recorders = [*self.failover_clients, *self.pinned_clients, rotating_client, *self.short_timeout_clients]
         # Each watcher has only its own node's endpoint, so it must reconnect to that node.
         self.watchers = [

@@ -12,10 +12,10 @@ processes and verifies that they are gone. If the test process itself is killed,
 import contextlib
 import itertools
 import random
+import select
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
@@ -331,8 +331,7 @@ class RealCluster:
 
 def hold_for(seconds):
     """Let a fault last for `seconds`. Use this only for an intended duration, never to wait for a condition."""
-    end = time.monotonic() + seconds
-    until(lambda: time.monotonic() >= end, "a fault to last", seconds + 1)
+    select.select([], [], [], seconds)
 
 
 __all__ = [

@@ -30,11 +30,15 @@ def embedded_node(data_dir, threads=True, **settings):
 
 
 def until(condition, description, wait_s=WAIT_S):
-    """Wait until `condition` holds, and return its value. Fails the test at the deadline."""
-    deadline = time.monotonic() + wait_s
+    """Wait until `condition` holds, and return its value. Fails the test at the deadline.
+
+    The pauses grow with the wait, because polling takes CPU time from the nodes that the test waits for.
+    """
+    started_at = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"waited {wait_s} s for: {description}"
-        select.select([], [], [], 0.01)
+        waited_s = time.monotonic() - started_at
+        assert waited_s < wait_s, f"waited {wait_s} s for: {description}"
+        select.select([], [], [], min(max(0.01, waited_s / 10), 0.1))
     return value
 
 

@@ -4,11 +4,17 @@ Nothing is installed. The environment variables of a `Release` make Python find 
 processes that a node starts, which inherit them. A release uses the libraries of the tests.
 """
 
+import atexit
 import importlib.util
 import os
+import shutil
 import subprocess
+import tempfile
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
+
+import pytest
 
 from danube_raft import __version__
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -32,6 +38,11 @@ RELEASES = {
     "0.4.0": ReleaseSource("ffef3140e9408b94d74a40aed74087ee8c9145c1", 4),
 }
 """Oldest first."""
+OLDEST_AND_NEWEST = [
+    pytest.param(version, marks=[pytest.mark.nightly] if 0 < index < len(RELEASES) - 1 else [])
+    for index, version in enumerate(RELEASES)
+]
+"""The parameters of a costly test: all releases, of which those in between run only with `--seeds`."""
 PIDFD_OPEN = """
 import ctypes, os
 
@@ -90,3 +101,14 @@ def extract_release(version, directory):
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: danube-raft\nVersion: {version}\n")
     # Without PYTHONSAFEPATH, `python -m` would look in the current directory first, which may be this checkout.
     return Release(version, feature_level, {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"})
+
+
+@cache
+def load_release(version):
+    """A release that all tests of this process share, so that it is compiled once. Skips the test if it cannot run."""
+    directory = tempfile.mkdtemp(prefix="danube-raft-release-")
+    atexit.register(shutil.rmtree, directory)
+    try:
+        return extract_release(version, Path(directory))
+    except ReleaseUnavailableError as error:
+        pytest.skip(str(error))
