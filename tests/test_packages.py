@@ -141,7 +141,7 @@ def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
     version = python("-m", "danube_raft", "--version")
     assert version.startswith("danube-raft 0.")
 
-    command = [sys.executable, "-m", "danube_raft", "cluster", "start", "--base-port", str(port)]
+    command = [sys.executable, "-m", "danube_raft", "cluster", "start", "--nodes", "1", "--base-port", str(port)]
     with subprocess.Popen(
         command,
         cwd=tmp_path,

@@ -24,9 +24,10 @@ KEY = "dw=="
 RESPONSE_TIMEOUT_S = 20
 
 
-@pytest.fixture(params=[False, True], ids=["without cluster key", "with cluster key"])
-def node_and_address(tmp_path, request):
+@pytest.fixture(scope="module", params=[False, True], ids=["without cluster key", "with cluster key"])
+def node_and_address(tmp_path_factory, request):
     """A node, and the address of its etcd port."""
+    tmp_path = tmp_path_factory.mktemp("node")
     address = f"127.0.0.1:{free_ports(1)[0]}"
     keys = {"cluster_key_file": tmp_path / "cluster.key"} if request.param else {}
     node = RealNode(tmp_path / "data", etcd_listen=address, **keys)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from urllib.parse import unquote
 
 import pytest
+from h2.events import StreamEnded
 from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
 from ports import free_ports
@@ -286,7 +287,7 @@ async def call_node(address, path, **fields):
     h2.send_data(1, b"\0" + len(data).to_bytes(4, "big") + data, end_stream=True)
     reader, writer = await asyncio.open_connection(*address.split(":"))
     with closing(writer):
-        while not call.client.response(1)[3]:
+        while not any(isinstance(event, StreamEnded) for event in call.client.events):
             writer.write(h2.data_to_send())
             received = await asyncio.wait_for(reader.read(1 << 16), 20)
             assert received

@@ -19,10 +19,10 @@ from tests.etcd.gateway import reported_leader
 from tests.etcd.random_requests import BULK_PREFIX, EXTREMES, LEASES, LONGEST_KEY, RandomRequests
 from tests.etcd.real_etcd import RealEtcd
 
-SEEDS = series([1], long=5)
+SEEDS = series([1], long=10)
 """The requests form one sequence. The first seed selects it, and the number of seeds sets its length."""
 SEED = SEEDS[0]
-REQUESTS = 1_000 * len(SEEDS)
+REQUESTS = 500 * len(SEEDS)
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 TRANSPORTS = ("grpc", "gzip", "json")
 BULK_RANGE = {"key": BULK_PREFIX + b"/", "range_end": BULK_PREFIX + b"0"}

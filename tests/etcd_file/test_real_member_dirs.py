@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 from conversion_hosts import Hosts, encode
-from real_etcd_versions import ETCD_VERSIONS, etcd_program
+from real_etcd_versions import OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
 from seeds import series
 
@@ -156,7 +156,7 @@ def kill_after_database_commit(workload):
 
 
 @pytest.mark.parametrize("member_count", [1, 3])
-@pytest.mark.parametrize("version", ETCD_VERSIONS)
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
 def test_complete_database_holds_every_acknowledged_write(tmp_path, version, member_count):
     """The clean stop comes last, because it is the remedy for a refusal."""
     with Hosts(tmp_path, member_count) as hosts:
@@ -184,7 +184,7 @@ def test_complete_database_holds_every_acknowledged_write(tmp_path, version, mem
                     assert lost_writes == []
 
 
-@pytest.mark.parametrize("version", ETCD_VERSIONS)
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
 def test_forced_new_cluster_with_authentication_is_accepted(tmp_path, version):
     """`--force-new-cluster` overwrites the end of the log, and a login is a Raft entry."""
     with Hosts(tmp_path, 2) as hosts:

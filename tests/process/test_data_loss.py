@@ -4,6 +4,9 @@ RocksDB opens such a log without an error, as if the lost data had never existed
 have peers, for every file.
 """
 
+import shutil
+from contextlib import ExitStack
+
 import pytest
 from real_node import RealNode, until
 
@@ -40,14 +43,22 @@ def write_keys(node, count=30):
     until(lambda: (mark := marks.read_mark()) and mark.position.index >= index, "the mark to follow")
 
 
+@pytest.fixture(scope="module")
+def killed_data_dir(tmp_path_factory):
+    with RealNode(tmp_path_factory.mktemp("killed") / "data", ballast_bytes=0) as node:
+        write_keys(node)
+        node.kill_all()
+    return node.data_dir
+
+
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [(truncate_wal, "the log ends at entry"), (delete_identity, "identity.json is missing")],
 )
-def test_single_node_with_data_loss_exits_and_suggests_node_recover(tmp_path, damage, reason):
-    with RealNode(tmp_path / "data") as node:
-        write_keys(node)
-        node.kill_all()
+def test_single_node_with_data_loss_exits_and_suggests_node_recover(killed_data_dir, tmp_path, damage, reason):
+    node = RealNode(shutil.copytree(killed_data_dir, tmp_path / "data", ignore=shutil.ignore_patterns("run")))
+    with ExitStack() as stack:
+        stack.push(node)
         damage(node.data_dir)
         assert node.spawn().wait(EXIT_LIMIT_S) == 11
         assert node.count_in_log(f"{reason}.*danube-raft node recover --data-dir {node.data_dir}")

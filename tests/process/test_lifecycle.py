@@ -7,6 +7,7 @@ import socket
 import subprocess
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -39,8 +40,16 @@ def socket_files(node):
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
     """A node for tests that do not change it."""
-    with RealNode(tmp_path_factory.mktemp("running") / "data") as node:
-        yield node
+    data_dir = tmp_path_factory.mktemp("running") / "data"
+    data_dir.mkdir(mode=0o755)
+    previous_umask = os.umask(0o022)
+    try:
+        with RealNode(data_dir) as node:
+            with node.store() as store:
+                store.put("/a", 1)
+            yield node
+    finally:
+        os.umask(previous_umask)
 
 
 def measure_first_put_s(data_dir):
@@ -65,17 +74,20 @@ def test_stopped_node_exits_promptly_and_cleans_up(tmp_path):
         assert node.count_in_log("stopping: received SIGTERM") == 1
 
 
-def test_data_files_are_private_to_the_nodes_user(tmp_path):
+def test_data_files_are_private_to_the_nodes_user(shared_node):
     """Regression: all files were world-readable, including the state."""
-    (tmp_path / "data").mkdir(mode=0o755)
-    previous_umask = os.umask(0o022)
-    try:
-        with RealNode(tmp_path / "data") as node, node.store() as store:
-            store.put("/a", 1)
-            modes = {path: path.lstat().st_mode for path in (node.data_dir, *node.data_dir.rglob("*"))}
-    finally:
-        os.umask(previous_umask)
-    assert [path for path, mode in modes.items() if mode & 0o077] == []
+    paths = shared_node.data_dir, *shared_node.data_dir.rglob("*")
+    assert [path for path in paths if path.lstat().st_mode & 0o077] == []
+
+
+def test_consensus_process_opens_no_data_files(shared_node):
+    """The exceptions are its log output and the directory lock, which all processes hold and none writes."""
+    exceptions = {shared_node.data_dir / "lock", shared_node.log_path}
+    consensus_files, log_writer_files = (
+        {Path(file.path) for file in shared_node.child(name).open_files()} for name in ("consensus", "log-writer")
+    )
+    assert consensus_files <= exceptions
+    assert not log_writer_files <= exceptions, "the check must be able to see open files"
 
 
 @pytest.mark.parametrize("delay_s", [0.02, 0.3])

@@ -138,32 +138,26 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
     assert restarted.stop(signal.SIGINT) == 0
 
 
-def test_node_config_stores_absolute_cluster_key_path(tmp_path, clusters_to_close):
-    """`node start --config` restarts a node from any working directory."""
+def test_existing_cluster_keeps_its_size_ports_and_cluster_key_path(tmp_path, clusters_to_close):
+    """The path is absolute, so that `node start --config` restarts a node from any working directory."""
     base_port = free_ports(3)[0]
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = keys.write_admin(tmp_path / "admin.key")
-    single_node_options = ("--nodes", "1", "--cluster-key-file", os.path.relpath(keys.path))
-    clusters_to_close.append(ClusterCommand(tmp_path / "all", base_port, *single_node_options))
-    assert clusters_to_close[0].first_line().startswith("ready")
-    with MetadataStore(f"127.0.0.1:{base_port}", key_file=admin) as store:
-        store.put("/a", 1)
-    key_path = Path(load(tmp_path / "all" / "node1.yaml").cluster_key_file)
-    assert key_path.is_absolute()
-    assert key_path.samefile(keys.path)
-
-
-def test_existing_cluster_keeps_its_size_and_ports(tmp_path, clusters_to_close):
-    base_port = free_ports(3)[0]
-    cluster = ClusterCommand(tmp_path / "c", base_port, "--nodes", "1")
+    key_options = ("--cluster-key-file", os.path.relpath(keys.path))
+    cluster = ClusterCommand(tmp_path / "c", base_port, "--nodes", "1", *key_options)
     clusters_to_close.append(cluster)
     assert cluster.first_line().startswith("ready endpoints=")
+    with MetadataStore(f"127.0.0.1:{base_port}", key_file=admin) as store:
+        store.put("/a", 1)
+    key_path = Path(load(tmp_path / "c" / "node1.yaml").cluster_key_file)
+    assert key_path.is_absolute()
+    assert key_path.samefile(keys.path)
     assert cluster.stop() == 0
     result = run("cluster", "start", "--data-dir", str(tmp_path / "c"), "--nodes", "3")
     assert result.returncode == 2
     assert "created with --nodes 1 " in result.stderr
     with socket.create_server(("127.0.0.1", base_port)):
-        restarted = ClusterCommand(tmp_path / "c", base_port)
+        restarted = ClusterCommand(tmp_path / "c", base_port, *key_options)
         clusters_to_close.append(restarted)
         assert restarted.process.wait(WAIT_S) == PortInUse.exit_code
     assert restarted.process.stderr.read().endswith(b"because an existing cluster keeps its ports\n")

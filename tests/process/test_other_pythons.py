@@ -3,26 +3,28 @@ build lacks every system call that is newer than the oldest Linux that it suppor
 """
 
 import os
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from optional_tools import require_tool
+from optional_tools import CACHE_DIR, require_tool
 from real_node import RealNode
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parent.parent.parent
 DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+CONSTRAINTS = ROOT / "constraints.txt"
 STEP_TIMEOUT_S = 120
 VERSION = "3.14"
 """Raise this together with `constraints.txt`, once its packages exist for a newer Python."""
 CHANNEL_OPTIONS = ("--override-channels", "--channel", "conda-forge")
 PIP_INSTALL = (
     "-m", "pip", "install", "--quiet", "--no-cache-dir", "--no-compile", "--only-binary=:all:",
-    "--constraint", ROOT / "constraints.txt", *DEPENDENCIES,
+    "--constraint", CONSTRAINTS, *DEPENDENCIES,
 )  # fmt: skip
 
 
@@ -34,35 +36,32 @@ def run(*command, **variables):
 
 @pytest.fixture
 def python():
-    """A temporary environment with a node's dependencies."""
+    """An environment with a node's dependencies. It stays in the cache directory until its requirements change."""
     micromamba = require_tool("micromamba")
-    with TemporaryDirectory(prefix="danube-raft-python-") as directory:
-        prefix, cache = Path(directory, "python"), f"{directory}/cache"
+    prefix = CACHE_DIR / "conda-python"
+    stamp, requirements = prefix / "requirements", "\n".join([VERSION, *DEPENDENCIES, CONSTRAINTS.read_text()])
+    if not stamp.exists() or stamp.read_text() != requirements:
+        shutil.rmtree(prefix, ignore_errors=True)
         create = ("create", "--yes", "--quiet", "--no-pyc", "--prefix", prefix, *CHANNEL_OPTIONS, f"python={VERSION}")
-        try:
+        with TemporaryDirectory(prefix="danube-raft-python-") as downloads:
             for step in ((micromamba, *create), (prefix / "bin/python", *PIP_INSTALL)):
-                result = run(*step, MAMBA_ROOT_PREFIX=cache)
+                result = run(*step, MAMBA_ROOT_PREFIX=downloads)
                 assert result.returncode == 0, result.stdout + result.stderr
-            yield prefix / "bin/python"
-        finally:
-            # micromamba also lists the environment in the home directory.
-            run(micromamba, "env", "remove", "--yes", "--prefix", prefix, MAMBA_ROOT_PREFIX=cache)
+        stamp.write_text(requirements)
+    return prefix / "bin/python"
 
 
 class NodeOnOtherPython(RealNode):
-    """A node of this checkout on another Python, which leaves no compiled files in the checkout."""
+    """A node of this checkout on another Python."""
 
     def __init__(self, data_dir, python):
         super().__init__(data_dir)
         self._python = python
-        packages = python.parent / "packages"
+        packages = data_dir.with_name("packages")
         packages.mkdir()
         (packages / "danube_raft").symlink_to(ROOT / "danube_raft")
         (packages / "danube_raft_cli").symlink_to(ROOT / "cli")
-        self.environment |= {
-            "PYTHONPATH": str(packages),
-            "PYTHONPYCACHEPREFIX": str(python.parent / "compiled"),
-        }
+        self.environment |= {"PYTHONPATH": str(packages)}
 
     def command(self, *arguments):
         """The command line of danube-raft on that Python."""

@@ -1,11 +1,11 @@
 """Hosts that run a real etcd or `danube-raft-etcd`, with the same flags and on the same data directory."""
 
 import base64
-import hashlib
 import os
 import signal
 import subprocess
 import sys
+import zlib
 
 from ports import free_ports
 from real_cluster import Guard
@@ -21,9 +21,9 @@ def encode(text):
 
 
 def hash_files(directory):
-    """The hash of every file by relative path, and None for a directory."""
+    """The checksum of every file by relative path, and None for a directory. Each WAL file of etcd has 64 MB."""
     return {
-        str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else None
+        str(path.relative_to(directory)): zlib.crc32(path.read_bytes()) if path.is_file() else None
         for path in directory.rglob("*")
     }
 

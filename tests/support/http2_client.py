@@ -51,7 +51,7 @@ class Client:
         """A response's headers, body and trailers, and whether it is complete. A single header block counts as both
         headers and trailers.
         """
-        headers, body, trailers, has_ended = {}, b"", {}, False
+        headers, body, trailers, has_ended = {}, bytearray(), {}, False
         for event in self.events:
             if getattr(event, "stream_id", None) != stream_id:
                 continue
@@ -64,7 +64,7 @@ class Client:
                 trailers = dict(event.headers)
             elif isinstance(event, StreamEnded):
                 has_ended = True
-        return headers, body, trailers, has_ended
+        return headers, bytes(body), trailers, has_ended
 
     def resets(self):
         """The error of each stream that the server has reset."""

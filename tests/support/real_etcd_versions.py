@@ -1,8 +1,14 @@
 """The programs of etcd 3.4 to 3.7 and etcd's clients, which `tests/etcd/install` installs."""
 
+import pytest
 from optional_tools import require_cached_tool
 
 ETCD_VERSIONS = ("3.4", "3.5", "3.6", "3.7")
+OLDEST_AND_NEWEST = [
+    pytest.param(version, marks=[pytest.mark.nightly] if version in ETCD_VERSIONS[1:-1] else [])
+    for version in ETCD_VERSIONS
+]
+"""The parameters of a costly test: all versions, of which those in between run only with `--seeds`."""
 INSTALL_SCRIPT = "tests/etcd/install"
 TOOL_BY_PATH = {
     **dict.fromkeys(("bin/server", "bin/etcdctl", "bin/etcdutl"), f"etcd {ETCD_VERSIONS[-1]}"),

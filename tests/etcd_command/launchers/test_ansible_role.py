@@ -44,6 +44,7 @@ def await_unit(host):
     host.retry_etcdctl("endpoint", "health")
 
 
+@pytest.mark.parametrize("deployment", ["new", pytest.param("swapped", marks=pytest.mark.nightly)], indirect=True)
 def test_role_adds_a_member_from_the_printed_variables(deployment, tmp_path):
     *initial_hosts, added = hosts = [deployment.add_host("https") for _ in range(4)]
     names = ",".join(f"IP:{host.address}" for host in hosts)

@@ -13,7 +13,7 @@ import pytest
 from conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
 from converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_dir
 from peer_ca import PeerCa
-from real_etcd_versions import ETCD_VERSIONS, etcd_program
+from real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
 
 GUIDES = Path(__file__).parents[4] / "docs" / "guides"
@@ -92,7 +92,7 @@ def read_term(host):
     return int(host.call("kv/range", key=encode("key"))["header"]["raft_term"])
 
 
-@pytest.mark.parametrize("version", ETCD_VERSIONS)
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
 def test_single_member_converts_and_returns_to_etcd(tmp_path, version):
     with Hosts(tmp_path, 1) as hosts:
         (host,) = hosts
@@ -272,7 +272,7 @@ def test_incomplete_data_is_rejected_on_every_node(tmp_path):
         assert hosts.read_states() == states
 
 
-@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("scheme", [pytest.param("http", marks=pytest.mark.nightly), "https"])
 def test_rolling_swap_is_rejected_and_full_swap_works(tmp_path, scheme):
     with Hosts(tmp_path, 2, scheme) as hosts:
         if scheme == "https":
