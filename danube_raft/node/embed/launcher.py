@@ -41,7 +41,11 @@ class SupervisorProcess:
         """
         if not (line := self.stdout.readline()):
             raise errors.Fatal("the node exited before it was ready: see its log for the cause")
-        kind, text = parse_message(line)
+        try:
+            kind, text = parse_message(line)
+        except (ValueError, TypeError):
+            # A debugger or a site hook may print to the standard output of every interpreter.
+            return line.decode(errors="replace").strip() or "starting"
         return "" if kind == RESULT else str(text)
 
     def stop(self) -> None:

@@ -54,6 +54,13 @@ def test_supervisor_progress_output_extends_node_startup_timeout(fake_supervisor
         Node._await_ready(fake_supervisor(PROGRESS_LINE, has_exited=True), 0)
 
 
+@pytest.mark.parametrize("line", ["Connected to the debugger", "", "7"])
+def test_foreign_output_of_supervisor_counts_as_progress(fake_supervisor, line):
+    supervisor = fake_supervisor(line, READY_LINE)
+    assert supervisor.read_status()
+    assert not supervisor.read_status()
+
+
 def test_cluster_start_prints_node_progress(fake_supervisor, tmp_path, capsys):
     nodes = [LocalNode(tmp_path, number, ClusterPlan(2, 20_000)) for number in (1, 2)]
     with selectors.DefaultSelector() as selector:
