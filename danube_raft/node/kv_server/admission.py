@@ -126,11 +126,11 @@ class Admission(Service):
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
         machine = self._replica.machine
-        feature_gate.check_write(request.fields, machine.feature_level)
         is_unnamed = request.key == ANONYMOUS and machine.feature_level < features.ACCOUNTS
         # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
         if is_unnamed and self._replica.identity.node_id not in machine.member_ids:
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
+        feature_gate.check_write(request.fields, machine.feature_level)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.

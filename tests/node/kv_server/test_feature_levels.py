@@ -222,10 +222,11 @@ def test_node_confirms_level_only_after_its_anonymous_writes_commit(tmp_path, le
     assert confirmation in node.commit_proposals()
 
 
-def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
+@pytest.mark.parametrize("command", [("put", "/a", b"1"), ("quota_set", 1 << 30)])
+def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path, command):
     node = Follower(tmp_path, node_ids=(2, 3))
     node.write("raise_feature_level", 2)
-    node.send_and_run("put", 1, "/a", b"1", envelope=ANONYMOUS_CLIENT)
+    node.send_and_run(command[0], 1, *command[1:], envelope=ANONYMOUS_CLIENT)
     assert [status for status, *_ in node.replies(1)] == [errors.NoLeader.code]
 
 
