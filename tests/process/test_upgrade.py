@@ -321,7 +321,9 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         assert "use the version that the other nodes run" in output
 
 
-def test_current_clients_work_with_node_of_older_release(old_release, tmp_path):
+@pytest.mark.parametrize("version", RELEASES)
+def test_current_clients_work_with_node_of_older_release(version, tmp_path):
+    old_release = load_release(version)
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
