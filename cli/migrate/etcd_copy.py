@@ -18,8 +18,6 @@ from .dump_format import rejection_reason
 from .import_record import RECORD_PREFIX, ImportRecord
 from .revision_order import MAX_BATCH_STEPS, KeyChange, ordering_group, plan_order_preserving_writes, split_into_batches
 
-_MAX_CHANGES_PER_COMMIT = MAX_BATCH_STEPS - 1
-"""The remaining step updates the import record."""
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -30,6 +28,9 @@ if TYPE_CHECKING:
     from ..progress import ProgressBar
     from .etcd_source import EtcdSource
     from .lease_copy import LeaseCopy
+
+_MAX_CHANGES_PER_COMMIT = MAX_BATCH_STEPS - 1
+"""The remaining step updates the import record."""
 
 _IMPORT_RECORD_PREFIX = RECORD_PREFIX.encode()
 
@@ -135,7 +136,6 @@ class KeyCopy:
 
     def _write_changes(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
-        # The import record takes one step of each transaction.
         for batch in split_into_batches(changes, _MAX_CHANGES_PER_COMMIT):
             self._write_batch(batch)
             self._progress.done = len(self.keys)
