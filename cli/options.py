@@ -375,12 +375,12 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     output = options.output and options.output.strip().lower()
     if output is not None and output not in FORMATS:
         raise typer.BadParameter(f"--output {options.output!r}: expected simple, table or json")
-    from danube_raft.client.core.call import TIMEOUT_MAX_MS
+    from danube_raft.client.core.call import MAX_TIMEOUT_MS
 
     timeout = options.timeout or default_timeout
     timeout_ms = parse_duration_ms("--timeout", timeout)
-    if timeout_ms > TIMEOUT_MAX_MS:
-        raise typer.BadParameter(f"--timeout {timeout!r} is longer than {TIMEOUT_MAX_MS} ms")
+    if timeout_ms > MAX_TIMEOUT_MS:
+        raise typer.BadParameter(f"--timeout {timeout!r} is longer than {MAX_TIMEOUT_MS} ms")
     _warn_about_misspelled_variables()
     endpoints = options.endpoints or DEFAULT_ENDPOINTS
     if options.data_dir is not None:

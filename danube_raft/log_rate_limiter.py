@@ -7,7 +7,7 @@ import threading
 
 from danube_raft.config import NEVER
 
-LINES_PER_WINDOW_MAX = 5
+MAX_LINES_PER_WINDOW = 5
 RATE_LIMIT_WINDOW_MS = 1_000
 
 
@@ -23,7 +23,7 @@ class LogRateLimiter:
         logger: logging.Logger,
         summary_format: str = "",
         *,
-        max_lines: int = LINES_PER_WINDOW_MAX,
+        max_lines: int = MAX_LINES_PER_WINDOW,
         window_ms: int = RATE_LIMIT_WINDOW_MS,
     ) -> None:
         self._logger = logger

@@ -37,7 +37,7 @@ SOCKET_RETRY_S = 0.1
 
 UNIX_PREFIX = "unix:"
 """An endpoint with this prefix is the path of a Unix socket."""
-SOCKET_PATH_MAX_BYTES = 107
+MAX_SOCKET_PATH_BYTES = 107
 
 _resolver_ids = itertools.count()
 _descriptor_by_directory: dict[tuple[int, int], int] = {}
@@ -87,7 +87,7 @@ def ipc_url(endpoint: str) -> str:
     if path.is_file():
         with path.open("rb") as file:
             path = Path(os.fsdecode(file.readline(4_096).partition(b"\0")[0]))
-    if len(str(path)) <= SOCKET_PATH_MAX_BYTES and str(path).isascii():
+    if len(str(path)) <= MAX_SOCKET_PATH_BYTES and str(path).isascii():
         return f"ipc://{path}"
     directory_stat = path.parent.stat()
     directory_id = directory_stat.st_dev, directory_stat.st_ino

@@ -46,7 +46,7 @@ TUTORIALS = [README, ROOT / "docs" / "getting-started.md"]
 DOCS = sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIALS))
 PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "clients/rust/README.md"]
 HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
-README_LINES_MAX = 200
+MAX_README_LINES = 200
 BIN = Path(sys.executable).parent
 BOOTSTRAP_TIMEOUT_S = 60.0
 BLOCK_TIMEOUT_S = 300.0
@@ -267,7 +267,7 @@ def test_readme_links_to_every_doc_page():
 
 
 def test_readme_stays_within_line_limit():
-    assert README.read_text().count("\n") <= README_LINES_MAX
+    assert README.read_text().count("\n") <= MAX_README_LINES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -30,7 +30,7 @@ RESTART_CAUSES = {
 }
 """The exit causes that trigger a restart for each value of `Restart=`, excluding timeouts."""
 CLEAN_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE}
-START_LIMIT_S, STARTS_MAX = 10, 5
+START_LIMIT_S, MAX_STARTS = 10, 5
 """systemd's default start rate limit."""
 
 
@@ -81,7 +81,7 @@ def test_exit_code_table_matches_unit_restart_policy():
 def test_unit_restart_delay_stays_below_start_rate_limit():
     pause = re.fullmatch(r"(\d+)s", service()["RestartSec"])
     assert pause
-    assert int(pause[1]) * STARTS_MAX > START_LIMIT_S
+    assert int(pause[1]) * MAX_STARTS > START_LIMIT_S
 
 
 def test_unit_waits_for_readiness_without_timeout():

@@ -9,7 +9,7 @@ from ..output import format_duration
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
-LOST_ACK_MAX_AGE_MS = 24 * 3_600_000
+MAX_LOST_ACK_AGE_MS = 24 * 3_600_000
 """How long a loss of acknowledged entries is reported."""
 
 _EXPORT_ADVICE = (
@@ -72,7 +72,7 @@ def check_data_loss(survey: Survey) -> list[Finding]:
             _LOST_ACK_ADVICE,
         )
         for age_ms, node_id, index in lost_acks
-        if age_ms < LOST_ACK_MAX_AGE_MS
+        if age_ms < MAX_LOST_ACK_AGE_MS
     }
     findings = [*_conflict_findings(survey), *loss_findings.values()]
     return (

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from danube_raft.config import SEEDS_MAX, is_address
+from danube_raft.config import MAX_SEEDS, is_address
 from danube_raft.errors import ConfigInvalid
 
 from .flags import FLAGS
@@ -65,7 +65,7 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool) -> dict[str, 
     if is_new_member:
         _check_peers(options, [advertised_urls[0], *peer_urls] if peer_urls else [], listen_urls[0].scheme)
     if not (is_new_member and may_bootstrap):
-        seeds = list(filter(is_address, seeds))[:SEEDS_MAX]
+        seeds = list(filter(is_address, seeds))[:MAX_SEEDS]
     return {
         "member_name": name,
         "raft_listen": ",".join(url.address for url in listen_urls),

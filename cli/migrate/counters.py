@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ..options import Settings
 
-COUNTER_MAX = 1 << 40
+MAX_COUNTER = 1 << 40
 """The highest value to advance to.
 
 A request allocates at most a million IDs, so the largest possible value would take weeks.

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from ..output import compact_json
-from .counters import COUNTER_MAX
+from .counters import MAX_COUNTER
 from .revision_order import KeyChange
 
 if TYPE_CHECKING:
@@ -95,8 +95,8 @@ class Dump:
             self.rejected_keys[key] = error.message
             return
         # Python's `int` rejects very long digit strings.
-        if len(value) > len(str(COUNTER_MAX)) or int(value) > COUNTER_MAX:
-            self.rejected_keys[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
+        if len(value) > len(str(MAX_COUNTER)) or int(value) > MAX_COUNTER:
+            self.rejected_keys[key] = f"the counter is above {MAX_COUNTER}, and advancing it would take too long"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 

@@ -13,8 +13,8 @@ import {
 } from "./format.js";
 import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
 
-const EVENTS_MAX = 100,
-  ROWS_MAX = 20;
+const MAX_EVENTS = 100,
+  MAX_ROWS = 20;
 
 export async function refreshLoad() {
   let load;
@@ -50,7 +50,7 @@ export async function refreshLoad() {
       ? span("faint", row.prefix)
       : h("a", {class: "data", href: keysHref(hex(row.prefix))}, row.prefix);
   const card = (title, columns, rows) =>
-    h("div", {class: "card"}, h("h2", {}, title), table(columns, rows.slice(0, ROWS_MAX), "No requests."));
+    h("div", {class: "card"}, h("h2", {}, title), table(columns, rows.slice(0, MAX_ROWS), "No requests."));
   $("window").textContent =
     (load.window_ms < 1000 ? "Collecting data…" : `Load over the last ${formatDuration(load.window_ms)}`) +
     (load.missing.length ? `; no data from ${load.missing.join(", ")}` : "");
@@ -139,7 +139,7 @@ export function watchChanges(id) {
     const rows = $("events").querySelector("tbody");
     if (!rows) return setChildren($("events"), newTable);
     rows.prepend(...newTable.querySelectorAll("tbody tr"));
-    [...rows.children].slice(EVENTS_MAX).forEach(row => row.remove());
+    [...rows.children].slice(MAX_EVENTS).forEach(row => row.remove());
   };
   setChildren($("events"));
   setStatus("", "Connecting…");
@@ -155,13 +155,13 @@ export function watchChanges(id) {
     }
     total += batch.count;
     events.unshift(...batch.events.map(event => ({...event, receivedAt})).reverse());
-    events.length = Math.min(events.length, EVENTS_MAX);
+    events.length = Math.min(events.length, MAX_EVENTS);
     if (!batch.is_connected)
       setStatus("warning", "Disconnected from the cluster. The watch resumes when a node is available.");
     else
       setStatus(
         "",
-        `${plural(total, "change")} so far` + (total > EVENTS_MAX ? "; only some of the latest are listed." : "."),
+        `${plural(total, "change")} so far` + (total > MAX_EVENTS ? "; only some of the latest are listed." : "."),
       );
     // Do not update the table while it has focus, so that a keyboard user can reach a link.
     if (events.length && $("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement))

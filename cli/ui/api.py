@@ -45,7 +45,7 @@ from .leases import list_leases
 from .search import search_page
 from .versions import deleted_keys, list_versions, version_at
 
-SURVEY_MAX_AGE_S = 1.0
+MAX_SURVEY_AGE_S = 1.0
 """Browser tabs share a survey that is younger than this."""
 PAGE_ENTRIES = 100
 """The number of entries on one page of a folder listing."""
@@ -152,7 +152,7 @@ class UiApi:
         self._cached_survey: Survey | None = None
         self._surveyed_at = 0.0
 
-    def _recent_survey(self, max_age_s: float = SURVEY_MAX_AGE_S) -> Survey:
+    def _recent_survey(self, max_age_s: float = MAX_SURVEY_AGE_S) -> Survey:
         with self._survey_lock:
             if self._cached_survey is None or time.monotonic() - self._surveyed_at > max_age_s:
                 self._cached_survey = self._surveyor.collect()
@@ -219,7 +219,7 @@ class UiApi:
     def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
         sort_column = next((column for column in SortColumn if column == query.get("sort")), SortColumn.REQUESTS)
-        return collect_load(self._store, self._recent_survey(10 * SURVEY_MAX_AGE_S), sort_column)
+        return collect_load(self._store, self._recent_survey(10 * MAX_SURVEY_AGE_S), sort_column)
 
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""

@@ -5,7 +5,7 @@ import {formatCount} from "./format.js";
 
 const ROW_PX = 20,
   WIDE_PX = 620,
-  STRINGS_MAX = 1000;
+  MAX_STRINGS = 1000;
 const READABLE = /(?:[\x20-\x7e]|[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}){4,500}/g;
 
 // The bytes as a string with one character per byte, or null if the text is not valid base64.
@@ -31,7 +31,7 @@ function readableStrings(bytes) {
     decoder = new TextDecoder();
   for (const match of bytes.matchAll(READABLE)) {
     if (
-      strings.push([match.index, decoder.decode(Uint8Array.from(match[0], byte => byte.charCodeAt(0)))]) === STRINGS_MAX
+      strings.push([match.index, decoder.decode(Uint8Array.from(match[0], byte => byte.charCodeAt(0)))]) === MAX_STRINGS
     )
       break;
   }
@@ -81,7 +81,7 @@ export function binaryView(bytes) {
         ),
       ),
       !strings.length && paragraph("faint", "None."),
-      strings.length === STRINGS_MAX && paragraph("faint", `Only the first ${formatCount(STRINGS_MAX)} are listed.`),
+      strings.length === MAX_STRINGS && paragraph("faint", `Only the first ${formatCount(MAX_STRINGS)} are listed.`),
     ),
   );
 }

@@ -2,9 +2,9 @@
 //
 // Items that occur exactly once on both sides anchor the alignment (patience diff). The stretches between anchors are
 // aligned with the algorithm of Myers, "An O(ND) Difference Algorithm and Its Variations". A stretch that needs more
-// than EDITS_MAX edits counts as replaced, which bounds time and memory.
+// than MAX_EDITS edits counts as replaced, which bounds time and memory.
 
-const EDITS_MAX = 2000;
+const MAX_EDITS = 2000;
 
 // For each item of `after`, the index of the same item in `before`, or -1 if it is new. The indexes increase.
 export function align(before, after) {
@@ -61,7 +61,7 @@ function shortestEdit(a, b, onMatch) {
     k === -d || (k !== d && furthestX(d - 1, k - 1) < furthestX(d - 1, k + 1)) ? k + 1 : k - 1;
   const startX = (d, k) =>
     !d ? 0 : previousDiagonal(d, k) > k ? furthestX(d - 1, k + 1) : furthestX(d - 1, k - 1) + 1;
-  for (let d = 0; d <= EDITS_MAX; d++) {
+  for (let d = 0; d <= MAX_EDITS; d++) {
     rounds.push(new Int32Array(2 * d + 1));
     for (let k = -d; k <= d; k += 2) {
       let x = startX(d, k);

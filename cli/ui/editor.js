@@ -10,9 +10,9 @@ import {formatJson, isJson, mergeJson, mergeText, tokenize} from "./layout.js";
 import {INITIAL_STATE, isYaml, scanYamlLine} from "./yaml.js";
 
 const LINE_PX = 20,
-  HIGHLIGHT_CHARACTERS_MAX = 5000;
+  MAX_HIGHLIGHT_CHARACTERS = 5000;
 // A textarea lays out all its lines, so JSON with more lines than this is formatted densely to keep typing responsive.
-const EXPANDED_LINES_MAX = 5000;
+const MAX_EXPANDED_LINES = 5000;
 
 function highlightJson(line) {
   const {tokens, gaps} = tokenize(line);
@@ -65,7 +65,7 @@ function textBox(text, {highlighter, readonly, oninput}) {
       displayed = lines.slice(first, first + Math.ceil(area.clientHeight / LINE_PX) + 1);
     setChildren(
       highlightLayer,
-      displayed.map((line, index) => [line.length > HIGHLIGHT_CHARACTERS_MAX ? line : highlight(first + index), "\n"]),
+      displayed.map((line, index) => [line.length > MAX_HIGHLIGHT_CHARACTERS ? line : highlight(first + index), "\n"]),
     );
     gutter.textContent = displayed.map((_, index) => first + index + 1).join("\n");
     highlightLayer.style.translate = `${-area.scrollLeft}px ${first * LINE_PX - area.scrollTop}px`;
@@ -132,7 +132,7 @@ export function valueEditor(value, {keyName, readonly, oninput}) {
       );
     }
     const isFormatted = view === "Formatted" && isJson(baseText);
-    const box = textBox(isFormatted ? formatJson(baseText, EXPANDED_LINES_MAX) : baseText, {
+    const box = textBox(isFormatted ? formatJson(baseText, MAX_EXPANDED_LINES) : baseText, {
       highlighter: HIGHLIGHTERS[view],
       readonly,
       oninput,

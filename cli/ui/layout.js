@@ -8,7 +8,7 @@
 import {align} from "./diff.js";
 
 const TOKEN = /"[^"\\\n]*(?:\\.[^"\\\n]*)*"|[{}[\],:]|[^ \t\r\n\ufeff{}[\],:]+/gs;
-const INDENT_MAX = 40,
+const MAX_INDENT = 40,
   DENSE_COLUMNS = 100;
 const isOpening = token => token === "{" || token === "[";
 const isClosing = token => token === "}" || token === "]";
@@ -96,7 +96,7 @@ export function formatJson(text, linesMax = Infinity) {
         (isDense && followsScalarItem && !isOpening(token) && column + token.length < DENSE_COLUMNS);
       const breaksLine = startsLine(kind) && !isInline;
       const gap = breaksLine
-        ? "\n" + "  ".repeat(Math.min(depth, INDENT_MAX))
+        ? "\n" + "  ".repeat(Math.min(depth, MAX_INDENT))
         : kind === "value" || kind === "next"
           ? " "
           : "";

@@ -27,9 +27,9 @@ from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES
 from .api import UiApi
 from .dump_file import FILE_TOO_LARGE_MESSAGE, MAX_FILE_BYTES
 
-BODY_MAX_BYTES = 8 * GUARANTEED_FRAME_BYTES
+MAX_BODY_BYTES = 8 * GUARANTEED_FRAME_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
-UPLOAD_BODY_MAX_BYTES = MAX_FILE_BYTES * 3 // 2
+MAX_UPLOAD_BODY_BYTES = MAX_FILE_BYTES * 3 // 2
 """Base64 expands a file by a third."""
 _UPLOAD_ENDPOINTS = ("preview_import", "import")
 IDLE_TIMEOUT_S = 30
@@ -122,9 +122,9 @@ class _RequestHandler(BaseHTTPRequestHandler):
             return
         name, _ = route
         max_bytes, too_large_message = (
-            (UPLOAD_BODY_MAX_BYTES, FILE_TOO_LARGE_MESSAGE)
+            (MAX_UPLOAD_BODY_BYTES, FILE_TOO_LARGE_MESSAGE)
             if name in _UPLOAD_ENDPOINTS
-            else (BODY_MAX_BYTES, "the value is too large: the request size limit is 1.5 MiB")
+            else (MAX_BODY_BYTES, "the value is too large: the request size limit is 1.5 MiB")
         )
         content_length = self.headers.get("Content-Length", "")
         if self.headers.get_content_type() != "application/json" or not (

@@ -27,7 +27,7 @@ from danube_raft.config.addresses import (
     split_address,
     split_listen_address,
 )
-from danube_raft.config.checks import SEEDS_MAX
+from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.config.settings import (
     FRAME_OVERHEAD_BYTES,
     MIB,
@@ -43,9 +43,9 @@ from danube_raft.config.variables import unknown_variable_warnings
 __all__ = [
     "ENV_PREFIX",
     "FRAME_OVERHEAD_BYTES",
+    "MAX_SEEDS",
     "MIB",
     "NEVER",
-    "SEEDS_MAX",
     "WILDCARD_HOSTS",
     "Config",
     "are_member_addresses",

@@ -18,7 +18,7 @@ from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
-SEEDS_MAX = 7
+MAX_SEEDS = 7
 """The maximum number of voters in a cluster."""
 
 
@@ -107,8 +107,8 @@ def _check_seeds(seeds: tuple[str, ...]) -> None:
         )
         _require(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
     _require(
-        len(seeds) <= SEEDS_MAX,
-        f"seed_nodes lists {len(seeds)} nodes: at most {SEEDS_MAX} can bootstrap a cluster",
+        len(seeds) <= MAX_SEEDS,
+        f"seed_nodes lists {len(seeds)} nodes: at most {MAX_SEEDS} can bootstrap a cluster",
     )
 
 

@@ -12,7 +12,7 @@ FRAME_HEADER: Final = struct.Struct(">IBI")
 FRAME_HEADER_BYTES: Final = FRAME_HEADER.size
 UINT32: Final = struct.Struct(">I")
 SETTING_STRUCT: Final = struct.Struct(">HI")
-WINDOW_MAX: Final = (1 << 31) - 1
+MAX_WINDOW: Final = (1 << 31) - 1
 STREAM_ID_MASK: Final = 0x7FFFFFFF
 
 

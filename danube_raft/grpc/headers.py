@@ -17,8 +17,8 @@ from hpack.huffman_table import decode_huffman
 from danube_raft.grpc.frames import ConnectionFault, ErrorCode
 from danube_raft.grpc.limits import MAX_HEADER_BYTES
 
-CACHE_MAX_BLOCKS = 4_096
-CACHED_BLOCK_MAX_BYTES = 1_024
+MAX_CACHE_BLOCKS = 4_096
+MAX_CACHED_BLOCK_BYTES = 1_024
 """Longer blocks are not cached."""
 TABLE_SIZE_UPDATE_PREFIX = 0x20
 """The high bits of the first byte of a dynamic table size update."""
@@ -74,8 +74,8 @@ class HeaderDecoder:
         headers = self._cache.get(block_without_timeout)
         if headers is None:
             headers = self._decode_uncached(block_without_timeout)
-            if len(block_without_timeout) <= CACHED_BLOCK_MAX_BYTES:
-                if len(self._cache) >= CACHE_MAX_BLOCKS:
+            if len(block_without_timeout) <= MAX_CACHED_BLOCK_BYTES:
+                if len(self._cache) >= MAX_CACHE_BLOCKS:
                     self._cache.clear()
                 self._cache[block_without_timeout] = headers
         return headers if timeout_ms is None else Headers(headers.fields, headers.is_valid, timeout_ms)

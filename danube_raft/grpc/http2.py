@@ -299,7 +299,7 @@ class Http2(Streams):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE is out of range")
             self.max_frame_bytes = value
         elif name == Setting.INITIAL_WINDOW_SIZE:
-            if value > frames.WINDOW_MAX:
+            if value > frames.MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE is too large")
             window_delta, self.initial_window = value - self.initial_window, value
             for stream in self.streams.values():
@@ -335,13 +335,13 @@ class Http2(Streams):
             if stream is None:
                 return
             stream.window += increment
-            if not increment or stream.window > frames.WINDOW_MAX:
+            if not increment or stream.window > frames.MAX_WINDOW:
                 raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
             if self._blocked_streams.pop(stream_id, None) is not None:
                 stream.send()
             return
         self.window += increment
-        if not increment or self.window > frames.WINDOW_MAX:
+        if not increment or self.window > frames.MAX_WINDOW:
             raise ConnectionFault(
                 ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR, "the window is out of range"
             )

@@ -61,14 +61,14 @@ class Histogram:
 
 
 SAMPLE_INTERVAL_MS = 5_000
-SAMPLES_MAX = 120
+MAX_SAMPLES = 120
 
 
 class Samples:
     """Ten minutes of samples, one row every few seconds, so that the web UI can show a fault after the fact."""
 
     def __init__(self) -> None:
-        self._timestamped_samples: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES_MAX)
+        self._timestamped_samples: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=MAX_SAMPLES)
 
     def is_due(self, now: int) -> bool:
         """Whether it is time for another row."""

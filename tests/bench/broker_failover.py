@@ -39,7 +39,7 @@ BROKER_MODULE = "tests.bench.instrumented_broker"
 BROKERS = 10
 TOPICS = 10_000
 LEASE_TTL_S = 32
-SPEED_MAX = 8.0
+MAX_SPEED = 8.0
 PREFIXES = ("/brokers/", "/topics/", "/load/", "/policies/")
 BATCH_KEYS = 100
 POLICY_INTERVAL_S = 0.1
@@ -187,7 +187,7 @@ class FailoverScenario:
     def __init__(self, directory: Path, cluster: RealCluster, scale: Scale) -> None:
         self.cluster = cluster
         self.topic_count = scale.apply(TOPICS)
-        self.speed = min(SPEED_MAX, 1 / scale.share)
+        self.speed = min(MAX_SPEED, 1 / scale.share)
         self.wait_s = WAIT_LIMIT_S + 2 * LEASE_TTL_S / self.speed
         self.reference = ReferenceWatcher(cluster.endpoints)
         self.live_brokers: list[BrokerProcess] = []

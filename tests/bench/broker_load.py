@@ -56,7 +56,7 @@ LEADER_INTERVAL_S = 10.0
 ELECTION, ELECTION_TTL_MS = "/danube-raft/brokers/leader", 10_000
 READS_PER_TOPIC, READ_INTERVAL_S = 30, 1.0
 """The number of reads with which a broker loads a topic, and the interval at which the first broker repeats them."""
-SPEED_MAX = 8.0
+MAX_SPEED = 8.0
 """With a smaller `--share`, brokers have fewer topics, and all intervals shrink by up to this factor."""
 REPORTED_LATENCIES = ("registration", "cursor", "watch", "mirror")
 """The reported latencies: of requests, from their scheduled time to the response, and the watch and mirror lag."""
@@ -317,7 +317,7 @@ class LoadBenchmark:
 
     def __init__(self, directory: Path, cluster: RealCluster, scale: Scale) -> None:
         self.topics = scale.apply(TOPICS_PER_BROKER)
-        self._speed = min(SPEED_MAX, 1 / scale.share)
+        self._speed = min(MAX_SPEED, 1 / scale.share)
         self._directory = directory
         self._endpoints = cluster.endpoints
         self._processes: list[BrokersProcess] = []

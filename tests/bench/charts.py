@@ -16,7 +16,7 @@ from tests.bench.results import Results
 WIDTH, HEIGHT = 640, 340
 LEFT, RIGHT, TOP, BOTTOM = 80, 620, 50, 290
 COLOURS = {"danube-raft": "#0b66c3", "etcd": "#c2571a"}
-TICKS_MAX = 7
+MAX_TICKS = 7
 
 
 class Chart(NamedTuple):
@@ -50,7 +50,7 @@ def choose_ticks(low: float, high: float) -> list[float]:
         lowest = max(tick for tick in candidates if tick <= low)
         highest = min(tick for tick in candidates if tick >= high)
         ticks = [tick for tick in candidates if lowest <= tick <= highest]
-        if len(ticks) <= TICKS_MAX:
+        if len(ticks) <= MAX_TICKS:
             break
     return ticks if len(ticks) > 1 else [ticks[0], ticks[0] * 10]
 

@@ -34,7 +34,7 @@ KEYS = 10_000
 HISTORY_EVENTS = 100_000
 BATCH_KEYS = 25
 VALUE = b"v" * 512
-GROWTH_PERCENT_MAX = 15
+MAX_GROWTH_PERCENT = 15
 RESOURCES = {"memory": "MiB", "disk space": "MiB", "file descriptors": "open"}
 
 
@@ -184,7 +184,7 @@ def soak(directory, scale):
             max(peak[name] for peak in peaks[start:][:windows_per_third])
             for start in (windows_per_third, 2 * windows_per_third)
         )
-        yield Measurement(f"growth of {name}", 100 * (last_peak / middle_peak - 1), "%", GROWTH_PERCENT_MAX)
+        yield Measurement(f"growth of {name}", 100 * (last_peak / middle_peak - 1), "%", MAX_GROWTH_PERCENT)
 
 
 def _run_window(cluster, load, seconds):

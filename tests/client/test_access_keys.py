@@ -11,7 +11,7 @@ from zmq.utils import z85
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.core import keyring
-from danube_raft.client.core.call import AUTH_FAILURES_MAX
+from danube_raft.client.core.call import MAX_AUTH_FAILURES
 from danube_raft.client.core.keyring import load_keys
 from danube_raft.wire import client as wire
 from danube_raft.wire import credentials
@@ -167,7 +167,7 @@ def test_store_retries_node_that_is_at_its_connection_limit(open_store):
 
         def free_connection_slot():
             until(
-                lambda: node.rejected_connections > AUTH_FAILURES_MAX,
+                lambda: node.rejected_connections > MAX_AUTH_FAILURES,
                 "more attempts than a store makes with a wrong key",
             )
             node.full = False

@@ -96,7 +96,7 @@ def test_timeout_without_any_response_hints_at_wrong_port(node, open_store):
 
 
 def test_socket_limit_raises_overloaded(monkeypatch, open_store):
-    monkeypatch.setattr("danube_raft.client.core.link.SOCKETS_MAX", 1)
+    monkeypatch.setattr("danube_raft.client.core.link.MAX_SOCKETS", 1)
     with open_store("127.0.0.1:1") as store:
         with pytest.raises(errors.Overloaded, match="Too many open files"):
             store.put("/a", 1)

@@ -27,7 +27,7 @@ def has_no_writes_in_flight(store):
 
 
 def test_bulk_calls_batch_requests_and_report_results_in_input_order(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 700)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 700)
     reports = []
     assert store.put_many(generate_pairs(2_000), on_result=lambda *args: reports.append(args)) == 2_000
     assert [item for item, _ in reports] == list(generate_pairs(2_000))
@@ -55,8 +55,8 @@ def test_bulk_calls_reject_string_as_iterable(store, node):
 
 
 def test_put_many_reads_only_one_batch_ahead(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 50)
-    monkeypatch.setattr(pipeline, "BATCH_BYTES_MAX", 10_000)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 50)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_BYTES", 10_000)
     for value, expected_read_ahead in ((1, 50), ("x" * 1_000, 10)):
         reported_items, read_ahead_counts = [], []
 
@@ -71,8 +71,8 @@ def test_put_many_reads_only_one_batch_ahead(store, node, monkeypatch):
 
 def test_get_many_yields_large_results_before_batch_ends(node, monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 5_000)
-    monkeypatch.setattr(pipeline, "BATCH_BYTES_MAX", 100_000)
-    monkeypatch.setattr(pipeline, "WINDOW_BYTES_MAX", 50_000)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_BYTES", 100_000)
+    monkeypatch.setattr(pipeline, "MAX_WINDOW_BYTES", 50_000)
     with MetadataStore(node.endpoint, raw=True) as store:
         store.put("/a", bytes(10_000))
         records = store.get_many(["/a"] * 500)
@@ -83,7 +83,7 @@ def test_get_many_yields_large_results_before_batch_ends(node, monkeypatch):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_bulk_window_is_limited_by_bytes(store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "WINDOW_BYTES_MAX", 5_000)
+    monkeypatch.setattr(pipeline, "MAX_WINDOW_BYTES", 5_000)
     store.put_many((f"/k/{number}", "x" * 1_000) for number in range(100))
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 4
 
@@ -92,7 +92,7 @@ def test_bulk_window_is_limited_by_bytes(store, node, monkeypatch):
 @pytest.mark.parametrize("slow_ms", [0, 10_000])
 def test_bulk_window_grows_only_while_responses_are_fast(open_store, node, monkeypatch, slow_ms):
     monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MIN", 4)
-    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MAX", 32)
+    monkeypatch.setattr(pipeline, "MAX_WINDOW_REQUESTS", 32)
     monkeypatch.setattr(pipeline, "SLOW_RESPONSE_MS", slow_ms)
     with open_store(node.endpoint, timeout_ms=60_000) as store:
         store.put_many(generate_pairs(200))
@@ -166,7 +166,7 @@ def test_put_many_writes_items_yielded_before_iterator_raises(store, node):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 2)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 2)
     node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
     with open_store(node.endpoint) as store:
         with pytest.raises(errors.Incomplete, match="after 2 items: no"):
@@ -232,7 +232,7 @@ def test_txn_many_reports_each_outcome_and_compares_json(open_store, danube_node
 
 
 async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch):
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 3)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 3)
     async with AsyncMetadataStore(node.endpoint) as store:
         await store.put_many(generate_pairs(10))
         copies = ((f"/copy{record.key}", record.value) async for record in store.get_many(dict(generate_pairs(10))))

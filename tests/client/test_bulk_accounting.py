@@ -187,7 +187,7 @@ def generate_scenarios(node, monkeypatch, stop_causes):
     for seed in SEEDS:
         print(f"seed {seed}")
         node.scenario = scenario = Scenario(seed, stop_causes)
-        monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", scenario.random.choice([3, 10, 10_000]))
+        monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", scenario.random.choice([3, 10, 10_000]))
         monkeypatch.setattr(pipeline, "WINDOW_REQUESTS_MIN", scenario.random.choice([2, 64]))
         monkeypatch.setattr(reader, "INPUT_CANCEL_GRACE_MS", scenario.random.choice([0, 5]))
         yield scenario

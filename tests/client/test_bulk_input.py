@@ -62,7 +62,7 @@ async def test_put_many_flushes_partial_batch_when_input_queue_is_idle(node):
 
 async def test_put_many_flushes_partial_batch_under_continuous_input(node, monkeypatch):
     monkeypatch.setattr(reader, "BATCH_LINGER_MS", 20)
-    monkeypatch.setattr(pipeline, "BATCH_ITEMS_MAX", 100_000)
+    monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 100_000)
     written_items = []
 
     async def generate():

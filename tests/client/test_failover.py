@@ -104,7 +104,7 @@ def test_idle_threads_keep_one_connection_each(node, other_node):
 
 def test_writes_alternating_between_two_nodes_reuse_connections(node, other_node, monkeypatch):
     """Lone writes go to the leader, and concurrent writes go to the preferred endpoint."""
-    monkeypatch.setattr(endpoints, "IDLE_WRITE_LATENCY_MAX_MS", math.inf)
+    monkeypatch.setattr(endpoints, "MAX_IDLE_WRITE_LATENCY_MS", math.inf)
     with MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)
         store._endpoints.leader_index = 1

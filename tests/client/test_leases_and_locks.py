@@ -217,7 +217,7 @@ async def test_closing_held_lock_cancels_its_async_with_body(danube_node):
 
 async def test_waiting_lock_requests_do_not_count_toward_read_limit(danube_node, monkeypatch):
     """Otherwise an application that waits for a thousand locks could not renew the locks that it holds."""
-    monkeypatch.setattr(async_pool, "OTHER_REQUESTS_MAX", 1)
+    monkeypatch.setattr(async_pool, "MAX_OTHER_REQUESTS", 1)
     async with AsyncMetadataStore(danube_node.endpoint) as store, store.lock("/locks/a"):
         waiter = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:

@@ -106,7 +106,7 @@ class Application:
         self.model[key] = self.random.randrange(3)
         await resolve(self.store.put(key, self.new_mutable_value(self.model[key])))
         with self.monkeypatch.context() as patch:
-            patch.setattr(comparison, "OPTIMISTIC_ATTEMPTS_MAX", 1)
+            patch.setattr(comparison, "MAX_OPTIMISTIC_ATTEMPTS", 1)
             await resolve(self.store.txn(self.build_txn(key, other_key)))
 
     async def put_many(self):

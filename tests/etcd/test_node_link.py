@@ -83,7 +83,7 @@ async def test_expired_request_is_not_sent_even_within_reply_grace_period(addres
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("PENDING_REQUESTS_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_PENDING_REQUESTS", 2), ("MAX_QUEUE_BYTES", 2_000)])
 async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(address, monkeypatch, limit, value):
     monkeypatch.setattr(node_link, limit, value)
     with AbsentNode(address) as node:

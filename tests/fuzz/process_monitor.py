@@ -9,7 +9,7 @@ from real_node import PROCESSES, is_running, until
 from danube_raft.node.handler import ETCD
 
 MIB = 1 << 20
-MEMORY_MAX = 600 * MIB
+MAX_MEMORY = 600 * MIB
 
 
 def peak_bytes(pid):
@@ -45,8 +45,8 @@ class ProcessMonitor:
                 self.peak_memory[key],
                 max(self.peak_memory[key], peak_bytes(process.pid)),
             )
-            if previous_peak <= MEMORY_MAX < self.peak_memory[key]:
-                failures.append(f"{label} used more than {MEMORY_MAX // MIB} MiB of memory")
+            if previous_peak <= MAX_MEMORY < self.peak_memory[key]:
+                failures.append(f"{label} used more than {MAX_MEMORY // MIB} MiB of memory")
             if key not in self._exited and not is_running(process):
                 self._exited.add(key)
                 failures.append(f"{label} exited")

@@ -124,7 +124,7 @@ def test_frozen_process_fails_probes_and_is_restarted(tmp_path):
         assert metrics(node)["restarts_total"] == node.count_in_log("restarting the core processes") > 0
 
 
-KILLS_MAX = 8
+MAX_KILLS = 8
 """Fewer than the number of consecutive failures that counts as a crash loop."""
 
 
@@ -146,7 +146,7 @@ def test_http_port_responds_while_a_process_is_dead(tmp_path):
                 return bool(failures) or metrics(node)["restarts_total"] == len(killed_pids)
 
             while not failures:
-                assert len(killed_pids) < KILLS_MAX, f"{path} never failed"
+                assert len(killed_pids) < MAX_KILLS, f"{path} never failed"
                 killed_pids.append(node.kill_child("consensus"))
                 until(has_failed_or_recovered, f"{path} to fail")
                 until(has_recovered, "the node to be ready again")

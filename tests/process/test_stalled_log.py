@@ -83,7 +83,7 @@ def test_threaded_node_serves_while_a_log_handler_is_stalled(tmp_path, monkeypat
             is_released.wait()
             messages.append(record.getMessage())
 
-    monkeypatch.setattr(log_queue, "QUEUE_MAX_RECORDS", 1)
+    monkeypatch.setattr(log_queue, "MAX_QUEUE_RECORDS", 1)
     monkeypatch.setattr(logging.getLogger("danube_raft"), "handlers", [StalledHandler()])
     caplog.set_level("DEBUG", "danube_raft")
     try:

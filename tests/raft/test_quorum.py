@@ -10,15 +10,15 @@ from seeds import is_long_run
 
 from danube_raft.raft import quorum
 
-NODES_MAX = 5
+MAX_NODES = 5
 IDS = (40, 7, 300, 1, 52)
 """Deliberately unordered."""
 
 
 def configurations():
     """(voters, outgoing) of every shape."""
-    counts = range(NODES_MAX + 1)
-    shapes = [shape for shape in product(counts, repeat=3) if sum(shape) <= NODES_MAX]
+    counts = range(MAX_NODES + 1)
+    shapes = [shape for shape in product(counts, repeat=3) if sum(shape) <= MAX_NODES]
     return [(IDS[: new + overlap], IDS[new : new + overlap + old]) for new, overlap, old in shapes]
 
 

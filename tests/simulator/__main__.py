@@ -12,7 +12,7 @@ import sys
 import time
 
 from tests.simulator.run import Report, run_seed
-from tests.simulator.settings import NODES_MAX, Options
+from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.shrink import format_failure
 from tests.simulator.workers import Campaign, print_line, run_campaign, run_worker
 
@@ -76,7 +76,7 @@ def _parse_arguments(arguments):
         "--nodes",
         type=int,
         default=0,
-        choices=range(NODES_MAX + 1),
+        choices=range(MAX_NODES + 1),
         help="cluster size (default: 0, chosen by the seed)",
     )
     add_argument(

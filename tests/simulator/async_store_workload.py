@@ -22,7 +22,7 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.client.state import State
 from tests.simulator.checks.facts import Violation
 from tests.simulator.schedule import MS, SECOND, Schedule
-from tests.simulator.settings import DELETE_MAX_KEYS
+from tests.simulator.settings import MAX_DELETE_KEYS
 from tests.simulator.virtual_loop import SimulatedLink, StubContext, VirtualLoop, VirtualTimeModule
 
 ASYNC_STORE_PREFIX = "/kept/"
@@ -32,7 +32,7 @@ FENCED_PREFIX = f"{ASYNC_STORE_PREFIX}fenced/"
 """The prefix of the keys that the locks protect. Each value is its writer's fencing token."""
 LOCK_NAMES = ("a", "b")
 """The names of the locks, and of the keys that share a lease."""
-LARGE_DELETE_KEY_COUNT_RANGE = (DELETE_MAX_KEYS + 1, 4 * DELETE_MAX_KEYS)
+LARGE_DELETE_KEY_COUNT_RANGE = (MAX_DELETE_KEYS + 1, 4 * MAX_DELETE_KEYS)
 """The range of the number of keys in a large delete."""
 MIRROR_PREFIXES = ("/k/", "/", ASYNC_STORE_PREFIX)
 """The prefixes that a mirror may cover."""

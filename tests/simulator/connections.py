@@ -24,7 +24,7 @@ RECONNECT_INTERVAL_US = 20 * MS
 """The pause between attempts to connect to a closed port."""
 RETRANSMIT_INTERVAL_US = 200 * MS
 """The pause between retransmissions during a partition."""
-CLOSE_NOTIFICATION_MAX_DELAY_US = 300 * MS
+MAX_CLOSE_NOTIFICATION_DELAY_US = 300 * MS
 """The maximum delay until a client is notified that its node has stopped."""
 
 
@@ -255,7 +255,7 @@ class Connections:
 
     def draw_close_notification_delay_us(self):
         """Draw the delay until a client is notified that its connection has closed."""
-        return self._rng.randrange(100, self._rng.choice((1 * MS, CLOSE_NOTIFICATION_MAX_DELAY_US)))
+        return self._rng.randrange(100, self._rng.choice((1 * MS, MAX_CLOSE_NOTIFICATION_DELAY_US)))
 
     def draw_black_hole_delay_us(self):
         """Draw the time until a new connection becomes a black hole, or None if it never does."""

@@ -6,7 +6,7 @@ again.
 
 from tests.simulator.schedule import MS, SECOND
 
-RESTART_MAX_DELAY_US = 500 * MS
+MAX_RESTART_DELAY_US = 500 * MS
 
 
 class FullDisks:
@@ -28,7 +28,7 @@ class FullDisks:
                 self._free_disk_space,
                 node,
                 node.disk.disk_full_generation,
-                rng.randrange(RESTART_MAX_DELAY_US),
+                rng.randrange(MAX_RESTART_DELAY_US),
             )
         return f"{[node.node_id for node in nodes]} for {duration_us / SECOND:.3f} s"
 

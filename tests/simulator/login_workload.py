@@ -53,7 +53,7 @@ LEASE_TTL_MS = 3_000
 FIRST_USER_WRITABLE_PREFIX = "/unused/"
 """The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
 NOSPACE_ALARM = (1, "nospace")
-ALARM_COMMIT_MAX_US = 3_000 * MS
+MAX_ALARM_COMMIT_US = 3_000 * MS
 """An upper bound on the time that an in-flight alarm activation takes to commit after the faults end."""
 
 
@@ -144,7 +144,7 @@ class LoginWorkload:
     def is_alarm_disarmed(self):
         if self._alarm_activated_at is None:
             return True
-        is_past_commit_deadline = self._schedule.now > self._alarm_activated_at + ALARM_COMMIT_MAX_US
+        is_past_commit_deadline = self._schedule.now > self._alarm_activated_at + MAX_ALARM_COMMIT_US
         return is_past_commit_deadline and not any(
             node.machine.alarms.active for node in self._fleet.active_nodes if node.is_serving
         )

@@ -12,7 +12,7 @@ from collections import Counter
 
 from danube_raft.wire.entry import LEARNER, VOTER, BootstrapRecord, Configuration, pack_configuration
 from tests.simulator.schedule import SECOND
-from tests.simulator.settings import NODES_MAX
+from tests.simulator.settings import MAX_NODES
 from tests.simulator.snapshot_faults import NO_TARGET
 
 MEMBER_EFFECT_PREFIX = "members: "
@@ -26,7 +26,7 @@ VOTERS_MIN = 3
 """A cluster with fewer voters cannot tolerate the loss of one."""
 CONCURRENT_CHANGE_COUNTS = (1, 1, 2, 3)
 LEARNER_CHANCE = 0.3
-DOWNTIME_MAX_US = 2 * SECOND
+MAX_DOWNTIME_US = 2 * SECOND
 
 
 class MemberChanges:
@@ -102,12 +102,12 @@ class MemberChanges:
         members = self._members()
         configuration = pack_configuration(Configuration(tuple(members)))
         node.bootstrap_record = BootstrapRecord(self._cluster_id, members[0].node_id, configuration, 1, learner)
-        self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, 0)
+        self._schedule.after(rng.randrange(MAX_DOWNTIME_US), node.boot_if_down, 0)
         return node
 
     def _add(self, rng):
         free_hosts = self._fleet.free_hosts
-        if not free_hosts or len(self._fleet.active_nodes) >= NODES_MAX:
+        if not free_hosts or len(self._fleet.active_nodes) >= MAX_NODES:
             return ""
         learner = rng.random() < LEARNER_CHANCE
         node = self._start_empty_node(rng.choice(free_hosts), rng, learner=learner)
@@ -134,7 +134,7 @@ class MemberChanges:
             if (rng.choice((node.disk.roll_back_log, node.disk.corrupt_mark))()) is not None:
                 node.may_have_lost_data = True
                 victims.append(node)
-            self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, node.boot_epoch)
+            self._schedule.after(rng.randrange(MAX_DOWNTIME_US), node.boot_if_down, node.boot_epoch)
         return f"the disks of nodes {_node_ids(victims)} have lost acknowledged data" if victims else ""
 
     def _restore_old_disk(self, rng):
@@ -150,7 +150,7 @@ class MemberChanges:
         node = rng.choice(lost_nodes)
         self._fleet.restore_old_disk(node)
         node.may_have_lost_data = True
-        self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, node.boot_epoch)
+        self._schedule.after(rng.randrange(MAX_DOWNTIME_US), node.boot_if_down, node.boot_epoch)
         return f"the old disk of node {node.node_id} replaces the disk of node {nodes_by_address[node.address].node_id}"
 
     def _move(self, rng):
@@ -160,7 +160,7 @@ class MemberChanges:
         node, host = rng.choice(self._fleet.active_nodes), rng.choice(free_hosts)
         node.crash()
         self._fleet.swap_hosts(node, host)
-        self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, node.boot_epoch)
+        self._schedule.after(rng.randrange(MAX_DOWNTIME_US), node.boot_if_down, node.boot_epoch)
         return f"node {node.node_id} has moved to {node.address}"
 
     # ---------------------------------------------------------------- requests

@@ -22,7 +22,7 @@ MAX_IN_FLIGHT_FRAMES_PER_LANE = 96
 """The maximum number of frames in flight on one lane of a link."""
 
 RECONNECT_MIN_DELAY_US = 20 * MS
-RECONNECT_MAX_DELAY_US = 500 * MS
+MAX_RECONNECT_DELAY_US = 500 * MS
 HOST_VANISH_CHANCE = 0.2
 """The chance that a node's host vanishes when the node stops, so that its peers get no connection reset."""
 
@@ -168,7 +168,7 @@ class Network:
                 self._retry_connect,
                 pair,
                 disconnect_count,
-                min(2 * retry_delay_us, RECONNECT_MAX_DELAY_US),
+                min(2 * retry_delay_us, MAX_RECONNECT_DELAY_US),
             )
 
     def _sever(self, pair, reset):

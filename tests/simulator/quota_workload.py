@@ -16,7 +16,7 @@ AMPLE_QUOTA_BYTES = 1 << 30
 """No simulated state reaches a quota of this size or more."""
 MEAN_PAUSE_US = 400 * MS
 REQUEST_TIMEOUT_MS = 500
-COMMIT_MAX_US = 3 * SECOND
+MAX_COMMIT_US = 3 * SECOND
 """An upper bound on the time that an in-flight change takes to commit after the faults end."""
 
 
@@ -48,7 +48,7 @@ class QuotaWorkload:
         """Whether the quota will reject no further write."""
         if not self._is_running:
             return True
-        return self._schedule.now > self._healed_at + COMMIT_MAX_US and all(
+        return self._schedule.now > self._healed_at + MAX_COMMIT_US and all(
             node.machine.quota_bytes >= AMPLE_QUOTA_BYTES for node in self._fleet.active_nodes if node.is_serving
         )
 

@@ -23,7 +23,7 @@ REVOKED_USER_KEY_PREFIX = "/held/"
 """Each key owner writes one key under this prefix, named after its client number."""
 MEAN_WRITE_INTERVAL_US = 60 * MS
 ADMIN_RETRY_DELAY_US = 100 * MS
-ACCESS_RESTORE_MAX_DELAY_US = 2 * SECOND
+MAX_ACCESS_RESTORE_DELAY_US = 2 * SECOND
 """The maximum delay until the admin restores what it revoked."""
 WRITES_DENIED_COUNTER_NAME = "writes_denied"
 
@@ -87,7 +87,7 @@ class RevocationWorkload:
                 ("user_set", REVOKED_USER, (), (REVOKED_USER_KEY_PREFIX,)),
             )
         self._queue_admin_requests(revoke_request)
-        self._schedule.after(rng.randrange(ACCESS_RESTORE_MAX_DELAY_US), self._queue_admin_requests, restore_request)
+        self._schedule.after(rng.randrange(MAX_ACCESS_RESTORE_DELAY_US), self._queue_admin_requests, restore_request)
         return " ".join(map(str, revoke_request))
 
     # ---------------------------------------------------------------- requests

@@ -9,7 +9,7 @@ from tests.simulator.observed_handlers import ObservedKvServer
 from tests.simulator.schedule import SECOND
 from tests.simulator.snapshot_faults import NO_TARGET
 
-DOWNTIME_MAX_US = SECOND
+MAX_DOWNTIME_US = SECOND
 
 
 class OldKvServer(ObservedKvServer):
@@ -49,7 +49,7 @@ class RollingUpgrade:
             return NO_TARGET
         node = rng.choice(old_nodes)
         self._upgrade(node)
-        self._schedule.after(rng.randrange(DOWNTIME_MAX_US), node.boot_if_down, node.boot_epoch)
+        self._schedule.after(rng.randrange(MAX_DOWNTIME_US), node.boot_if_down, node.boot_epoch)
         return f"node {node.node_id} is upgraded, {len(old_nodes) - 1} old nodes remain"
 
     def upgrade_remaining(self):

@@ -18,12 +18,12 @@ from tests.simulator.member_changes import CHANGE_KINDS, MEMBER_EFFECT_PREFIX
 from tests.simulator.memory_files import COMMIT, READ, WRITE
 from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
 from tests.simulator.reverted_disk import RevertedDiskSimulation
-from tests.simulator.settings import NODES_MAX, Options
+from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.simulation import Simulation
 from tests.simulator.snapshot_faults import SNAPSHOT_RECEIVE_STEPS
 from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
-FAILURE_SIGNATURE_MAX_CHARS = 80
+MAX_FAILURE_SIGNATURE_CHARS = 80
 REVERTED_DISK_SEED_INTERVAL = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
 CPU_LIMIT_S = 60.0
@@ -100,7 +100,7 @@ def _should_run_disk_revert_scenario(options):
 
 
 def _failure_signature(error):
-    message = re.sub(r"\d+", "N", str(error).partition(":")[0])[:FAILURE_SIGNATURE_MAX_CHARS]
+    message = re.sub(r"\d+", "N", str(error).partition(":")[0])[:MAX_FAILURE_SIGNATURE_CHARS]
     if isinstance(error, Livelock):
         return f"{type(error).__name__}: {message}"
     frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -273,7 +273,7 @@ def min_nodes_to_cover(effect):
         return 2
     if effect in COUNTERS_NEEDING_THREE_NODES:
         return 3
-    cluster_sizes = range(1, NODES_MAX + 1)
+    cluster_sizes = range(1, MAX_NODES + 1)
     possible_sizes = [size for size in cluster_sizes if effect in fault_kinds_for(size)]
     return min(possible_sizes, default=1)
 

@@ -4,7 +4,7 @@ Time is an integer number of microseconds and jumps from event to event, so idle
 run in the order in which they were scheduled. Events are never cancelled; an obsolete event must detect that it is
 stale.
 
-More than `EVENTS_PER_SECOND_MAX` events within one virtual second are reported as a livelock. No normal run comes
+More than `MAX_EVENTS_PER_SECOND` events within one virtual second are reported as a livelock. No normal run comes
 close to that limit.
 """
 
@@ -15,7 +15,7 @@ from tests.simulator.livelock import Livelock
 MS = 1_000
 SECOND = 1_000_000
 """All virtual time is in microseconds."""
-EVENTS_PER_SECOND_MAX = 300_000
+MAX_EVENTS_PER_SECOND = 300_000
 """The limit on events per virtual second, about thirty times the count of the busiest normal simulation."""
 
 
@@ -29,7 +29,7 @@ class Schedule:
         self._events = []
         self._sequence = self._last_rank = 0
         self._budget_resets_at = 0
-        self._event_budget = EVENTS_PER_SECOND_MAX
+        self._event_budget = MAX_EVENTS_PER_SECOND
 
     def at(self, time_us, event, *arguments):
         """Schedule `event(*arguments)` for `time_us`, which must not be in the past."""
@@ -58,12 +58,12 @@ class Schedule:
         while events and events[0][0] <= end_time_us:
             self.now, _, _, event, arguments = heappop(events)
             if self.now >= self._budget_resets_at:
-                self._budget_resets_at, self._event_budget = self.now + SECOND, EVENTS_PER_SECOND_MAX
+                self._budget_resets_at, self._event_budget = self.now + SECOND, MAX_EVENTS_PER_SECOND
             self._event_budget -= 1
             if self._event_budget < 0:
                 event_name = getattr(event, "__qualname__", "an event")
                 raise Livelock(
-                    f"events repeat endlessly, such as {event_name}: over {EVENTS_PER_SECOND_MAX} in a virtual second"
+                    f"events repeat endlessly, such as {event_name}: over {MAX_EVENTS_PER_SECOND} in a virtual second"
                 )
             event(*arguments)
         self.now = end_time_us

@@ -11,12 +11,12 @@ from typing import NamedTuple
 from danube_raft.config import Config
 from danube_raft.node.kv_server.queues import OWNER_SHARE_DIVISOR
 
-NODES_MAX = 7
+MAX_NODES = 7
 CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)
 """Cluster sizes, repeated according to their weight. Clusters of one or two nodes expose few bugs."""
 
 
-WATCHERS_MAX = 4
+MAX_WATCHERS = 4
 FREQUENT_SNAPSHOTS_CHANCE = 1 / 3
 MEMBER_CHANGES_CHANCE = 1 / 3
 FREQUENT_DIGESTS_CHANCE = 1 / 4
@@ -37,7 +37,7 @@ BROKER_COUNT = 3
 BROKER_WORKLOAD_CHANCE = 1 / 4
 ASYNC_STORE_COUNT = 3
 ASYNC_STORE_WORKLOAD_CHANCE = 1 / 4
-DELETE_MAX_KEYS = 4
+MAX_DELETE_KEYS = 4
 """In simulations with async stores, a delete of more keys takes several revisions. Other workloads stay below it."""
 AUTH_ENABLED_CHANCE = 1 / 4
 CLIENTS_PER_ADMIN_KEY = 20
@@ -158,7 +158,7 @@ def choose_settings(options):
         operations_per_s=rng.choice((5.0, 20.0, 40.0, 100.0)),
         padding_bytes=rng.choice((0, 0, 200, 3_000)),
         drift_ppm=rng.choice((0, 0, 200, 20_000)),
-        watchers=rng.randint(0, WATCHERS_MAX),
+        watchers=rng.randint(0, MAX_WATCHERS),
         snapshots=False,
         concurrent_tasks=0,
     )
@@ -170,7 +170,7 @@ def choose_settings(options):
     if random.Random(f"{options.seed}/brokers").random() < BROKER_WORKLOAD_CHANCE:
         settings = settings._replace(brokers=BROKER_COUNT)
     if random.Random(f"{options.seed}/keepers").random() < ASYNC_STORE_WORKLOAD_CHANCE:
-        config = replace(settings.config, delete_max_keys=DELETE_MAX_KEYS)
+        config = replace(settings.config, delete_max_keys=MAX_DELETE_KEYS)
         settings = settings._replace(async_stores=ASYNC_STORE_COUNT, config=config)
     settings = _with_logins(options.seed, _with_rolling_upgrade(options.seed, settings))
     if not settings.logins and random.Random(f"{options.seed}/quota").random() < QUOTA_WORKLOAD_CHANCE:

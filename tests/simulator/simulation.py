@@ -110,7 +110,7 @@ from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import VirtualTimeModule
 from tests.simulator.watch_backlog import WatchBacklog
 from tests.simulator.watcher import Watcher, WatcherEnvironment, choose_watcher_profile
-from tests.simulator.workload import TTL_MAX_MS, Workload
+from tests.simulator.workload import MAX_TTL_MS, Workload
 
 CLUSTER_ID = 77
 MAX_TIMEOUTS_TO_ELECT_LEADER = 5
@@ -135,7 +135,7 @@ MESSAGE_DELAY_ALLOWANCE_MS = 1_000
 LEASE_PROBE_TTL_MS = 2_500
 LEASE_PROBE_ATTEMPTS = 3
 """The number of attempts to observe a lease expiry without a leader change."""
-LOCAL_MESSAGE_MAX_LATENCY_MS = 20
+MAX_LOCAL_MESSAGE_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
@@ -381,7 +381,7 @@ class Simulation:
         for watcher in self.watchers.values():
             watcher.heal()
         # A disk that was measured just before is still reported as full.
-        self.schedule.run_until(max(self.schedule.now, hung_until) + LOCAL_MESSAGE_MAX_LATENCY_MS * MS)
+        self.schedule.run_until(max(self.schedule.now, hung_until) + MAX_LOCAL_MESSAGE_LATENCY_MS * MS)
         if self.settings.member_changes:
             # A node keeps retrying an operator's last request until it times out.
             self.schedule.run_until(self.schedule.now + 2 * REQUEST_TIMEOUT_MS * MS)
@@ -443,7 +443,7 @@ class Simulation:
         for index, node in enumerate(self.members):
             self._check_node_serves_requests(index, node)
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
-        self._wait_for("all leases to expire", TTL_MAX_MS + 10_000, self._are_all_leases_expired)
+        self._wait_for("all leases to expire", MAX_TTL_MS + 10_000, self._are_all_leases_expired)
         self._check_new_lease_expires()
         self._wait_for("all replicas to apply the whole log", 10_000, self._are_replicas_caught_up)
         self._wait_for_watches(

@@ -12,7 +12,7 @@ NO_TARGET = "no target"
 PURGE_WAIT_TIMEOUT_US = 6 * SECOND
 PURGE_POLL_INTERVAL_US = 20 * MS
 """The time limit and the polling interval for the wait until the other nodes have purged past a lagging node."""
-DOWNTIME_MAX_US = 2 * SECOND
+MAX_DOWNTIME_US = 2 * SECOND
 CORRUPTION_VARIANT_COUNT = 3
 """The number of variants of `corrupt_snapshot`, which are equally likely."""
 LAGGING_FOLLOWER_MIN_NODES = 3
@@ -50,7 +50,7 @@ class SnapshotFaults:
         snapshot_step = rng.choice((*SNAPSHOT_STEPS, *SNAPSHOT_RECEIVE_STEPS, *SNAPSHOT_RECEIVE_STEPS))
         target_component = rng.choice((KV, LOG, CONSENSUS, "", LINKS, LINKS))
         delay_us = rng.choice((0, 0, 100, 500, 3 * MS, 20 * MS))
-        downtime_us = rng.randrange(DOWNTIME_MAX_US)
+        downtime_us = rng.randrange(MAX_DOWNTIME_US)
         lagging_node = self._choose_non_leader(rng) if snapshot_step in (*SNAPSHOT_RECEIVE_STEPS, "send") else None
         if lagging_node is not None:
             # Crash the node instead of isolating it, because a partition may heal at any time.

@@ -11,7 +11,7 @@ MAX_SUCCESSFUL_READS = 4
 """Bounds the successful reads before the failure. A start reads both ends of each snapshot, then one in full."""
 RESTART_CHANCE = 0.6
 """The chance of an immediate restart, which causes the most snapshot reads."""
-RESTART_MAX_DELAY_US = 500 * MS
+MAX_RESTART_DELAY_US = 500 * MS
 
 
 def fail_snapshot_read(scheduler, rng, node):
@@ -26,6 +26,6 @@ def fail_snapshot_read(scheduler, rng, node):
     node.disk.fail_snapshot_read(successes_before_failure)
     if should_restart:
         node.crash()
-        scheduler.after(rng.randrange(RESTART_MAX_DELAY_US), node.boot_if_down, node.boot_epoch)
+        scheduler.after(rng.randrange(MAX_RESTART_DELAY_US), node.boot_if_down, node.boot_epoch)
     restart_text = "restarts, " if should_restart else ""
     return f"node {node.node_id} {restart_text}reads {successes_before_failure} snapshots and then fails"

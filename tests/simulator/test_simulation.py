@@ -27,7 +27,7 @@ from tests.simulator.run import (
     simulate,
 )
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.settings import NODES_MAX, Options, Settings, choose_settings
+from tests.simulator.settings import MAX_NODES, Options, Settings, choose_settings
 from tests.simulator.simulation import Simulation
 
 ROOT = Path(__file__).parent.parent.parent
@@ -188,7 +188,7 @@ def test_replay_command_reproduces_the_trace():
     assert simulate(options).trace_digest in run_command(*command_args[1:]).stdout
 
 
-@pytest.mark.parametrize("nodes", range(1, NODES_MAX + 1))
+@pytest.mark.parametrize("nodes", range(1, MAX_NODES + 1))
 def test_coverage_check_requires_only_faults_possible_at_cluster_size(nodes):
     """Network faults need two nodes, so `--nodes 1` must not require them."""
     effects = Counter({name: 1 for name in REQUIRED_COVERAGE_COUNTERS if min_nodes_to_cover(name) <= nodes})

@@ -15,7 +15,7 @@ from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
-KEEPALIVE_MAX_FAILED_PROBES = 2
+MAX_KEEPALIVE_FAILED_PROBES = 2
 """The number of unanswered TCP keep-alive probes before a connection is closed."""
 
 
@@ -162,11 +162,11 @@ class SimulatedLink(link.Link):
     def _send_keepalive_probe(self):
         """Simulate TCP keep-alive, which closes a connection that stays partitioned."""
         self._failed_keepalive_count = self._failed_keepalive_count + 1 if self._connection.is_cut else 0
-        if self._failed_keepalive_count > KEEPALIVE_MAX_FAILED_PROBES:
+        if self._failed_keepalive_count > MAX_KEEPALIVE_FAILED_PROBES:
             self._wake_reader()
         elif self._is_open:
             self._schedule.after(
-                link.DEAD_PEER_TIMEOUT_MS // KEEPALIVE_MAX_FAILED_PROBES * MS, self._send_keepalive_probe
+                link.DEAD_PEER_TIMEOUT_MS // MAX_KEEPALIVE_FAILED_PROBES * MS, self._send_keepalive_probe
             )
 
     @property
@@ -175,7 +175,7 @@ class SimulatedLink(link.Link):
 
     @property
     def is_lost(self):
-        return self._connection.lost or self._failed_keepalive_count > KEEPALIVE_MAX_FAILED_PROBES
+        return self._connection.lost or self._failed_keepalive_count > MAX_KEEPALIVE_FAILED_PROBES
 
     def prepare_diagnosis(self):
         """Do nothing, because simulated connections never reject an access key."""

@@ -15,7 +15,7 @@ from tests.simulator.history import OK
 from tests.simulator.schedule import MS, SECOND
 
 ID_COUNTER_NAME = "ids"
-TTL_MAX_MS = 3_000
+MAX_TTL_MS = 3_000
 
 _OPERATION_WEIGHTS = (
     ("put", 22), ("get", 12), ("get linearizable", 18), ("get stale", 5), ("swap", 15), ("delete", 5),
@@ -203,7 +203,7 @@ class Workload:
             return
         if ttl_args is None:
             value = self.unique_value(client)
-            ttl_args = (f"/ttl/{client.number}/{self._write_count}", value, self._rng.randrange(200, TTL_MAX_MS))
+            ttl_args = (f"/ttl/{client.number}/{self._write_count}", value, self._rng.randrange(200, MAX_TTL_MS))
             self._ttl_put_args_by_client[client.number] = ttl_args
             if self._rng.random() < 0.25:
                 swap_args = (ttl_args[0], None, value, ttl_args[2])

@@ -11,8 +11,8 @@ from ports import free_ports
 from proxy import TO_TARGET
 from real_cluster import PROCESSES, RealCluster
 
-NEXT_WRITE_MAX_S = 3.0
-SLOW_NEXT_WRITE_MAX_S = 6.0
+MAX_NEXT_WRITE_S = 3.0
+MAX_SLOW_NEXT_WRITE_S = 6.0
 """A partitioned leader accepts requests until it detects the partition, and its clients retry only then."""
 FAULT_DURATION_S = 3.0
 
@@ -28,7 +28,7 @@ class FaultScenario(NamedTuple):
     inject: Callable
     duration_s: float = 0.0
     proxied: bool = False
-    next_write_max_s: float | None = NEXT_WRITE_MAX_S
+    next_write_max_s: float | None = MAX_NEXT_WRITE_S
     new_term: bool | None = True
     settings: tuple[tuple[str, Any], ...] = ()
     round_s: int = 30
@@ -190,13 +190,13 @@ SCENARIOS = {
     "leader-stopped": FaultScenario(pause_leader, duration_s=FAULT_DURATION_S),
     "all-at-once": FaultScenario(kill_all, next_write_max_s=None),
     "leader-isolated": FaultScenario(
-        isolate_leader, FAULT_DURATION_S, proxied=True, next_write_max_s=SLOW_NEXT_WRITE_MAX_S
+        isolate_leader, FAULT_DURATION_S, proxied=True, next_write_max_s=MAX_SLOW_NEXT_WRITE_S
     ),
     "leader-deaf": FaultScenario(
-        drop_traffic_to_leader, FAULT_DURATION_S, proxied=True, next_write_max_s=SLOW_NEXT_WRITE_MAX_S
+        drop_traffic_to_leader, FAULT_DURATION_S, proxied=True, next_write_max_s=MAX_SLOW_NEXT_WRITE_S
     ),
     "leader-cut": FaultScenario(
-        reset_leader_connections, FAULT_DURATION_S, proxied=True, next_write_max_s=SLOW_NEXT_WRITE_MAX_S
+        reset_leader_connections, FAULT_DURATION_S, proxied=True, next_write_max_s=MAX_SLOW_NEXT_WRITE_S
     ),
     "follower-black-holed": FaultScenario(
         black_hole_follower, duration_s=FAULT_DURATION_S, proxied=True, new_term=None

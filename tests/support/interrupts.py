@@ -20,7 +20,7 @@ from seeds import is_long_run
 import danube_raft
 
 PACKAGE = str(Path(danube_raft.__file__).parent / "client")
-SECOND_INTERRUPT_MAX_GAP = 40
+MAX_SECOND_INTERRUPT_GAP = 40
 """A second interrupt follows the first within this many calls and returns, which is the length of the cleanup code."""
 
 
@@ -120,7 +120,7 @@ def every_interrupt(twice):
     """Yield an `Interrupt` for each point in turn, until none is left. The caller must `run` each one."""
     history, visited = [], set()
     for number in itertools.count():
-        gap = random.Random(number).randrange(SECOND_INTERRUPT_MAX_GAP) if twice else None
+        gap = random.Random(number).randrange(MAX_SECOND_INTERRUPT_GAP) if twice else None
         history.append(Interrupt(number, visited, KeyboardInterrupt if twice else Alarm, gap))
         yield history[-1]
         if not history[-1].raised:

@@ -21,7 +21,7 @@ TO_TARGET = "to target"
 FROM_TARGET = "from target"
 BOTH = (TO_TARGET, FROM_TARGET)
 CHUNK_BYTES = 1 << 16
-QUEUE_MAX_CHUNKS = 64
+MAX_QUEUE_CHUNKS = 64
 """The buffer of one direction while it is delayed or black-holed. When it is full, the proxy stops reading."""
 CALL_WAIT_S = 10.0
 
@@ -206,7 +206,7 @@ class Proxy:
 
     async def _pump(self, reader, writer, link, flow):
         """Forward one direction of a connection until it closes, which also closes the other direction."""
-        queue = asyncio.Queue(QUEUE_MAX_CHUNKS)
+        queue = asyncio.Queue(MAX_QUEUE_CHUNKS)
 
         async def send():
             while True:

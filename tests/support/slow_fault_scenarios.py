@@ -10,7 +10,7 @@ import signal
 import time
 
 from failing_disk import failing_sync, require_tracing
-from fault_scenarios import SLOW_NEXT_WRITE_MAX_S, FaultScenario, await_restart, lose_disk
+from fault_scenarios import MAX_SLOW_NEXT_WRITE_S, FaultScenario, await_restart, lose_disk
 from real_cluster import PROCESSES, RealCluster
 from real_node import WAIT_S, is_running
 
@@ -160,7 +160,7 @@ SLOW_SCENARIOS = {
             pause_process(LEADER, role),
             PAUSE_S,
             # The leader must detect that its disk hangs, or its clients must detect that their node does.
-            next_write_max_s=SLOW_NEXT_WRITE_MAX_S,
+            next_write_max_s=MAX_SLOW_NEXT_WRITE_S,
             round_s=90,
         )
         for role in PROCESSES
@@ -172,7 +172,7 @@ SLOW_SCENARIOS = {
     "follower-disk-lost": FaultScenario(lose_disk(FOLLOWER), new_term=None, round_s=60),
     "leader-supervisor-stopped": FaultScenario(pause_supervisor(LEADER), PAUSE_S, new_term=False, round_s=90),
     # The disk works until strace has attached, so allow for that time.
-    "leader-log-eio": FaultScenario(fail_log(LEADER), next_write_max_s=SLOW_NEXT_WRITE_MAX_S, round_s=60),
+    "leader-log-eio": FaultScenario(fail_log(LEADER), next_write_max_s=MAX_SLOW_NEXT_WRITE_S, round_s=60),
     "follower-log-eio": FaultScenario(fail_log(FOLLOWER), new_term=None, round_s=60),
     "leader-snapshot-eio": FaultScenario(
         fail_snapshots(LEADER), new_term=False, settings=FREQUENT_SNAPSHOTS, round_s=60

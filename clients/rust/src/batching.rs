@@ -4,7 +4,7 @@
 //! writes is replicated and fsynced. A caller that just got a response is probably about to send again, so a frame
 //! waits while the send queue grows, and until the callers have collected the results of their writes.
 //!
-//! The wait is bounded by one full frame and by `BATCH_DELAY_MAX`. A sequential caller never waits, because it collects
+//! The wait is bounded by one full frame and by `MAX_BATCH_DELAY`. A sequential caller never waits, because it collects
 //! each result before it sends the next request.
 
 use std::sync::Mutex;
@@ -15,10 +15,10 @@ use tokio::task::yield_now;
 use tokio::time::{timeout_at, Instant};
 
 use crate::session::lock_mutex;
-use crate::wire::FRAME_REQUESTS_MAX;
+use crate::wire::MAX_FRAME_REQUESTS;
 
 /// The longest time that a message waits for others to share its frame.
-const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Accompanies the result of a write until its caller collects it.
 pub(crate) type UncollectedResult = watch::Receiver<()>;
@@ -38,10 +38,10 @@ impl Batching {
             // The caller is probably sequential, and a yield costs a system call.
             return;
         }
-        let deadline = Instant::now() + BATCH_DELAY_MAX;
+        let deadline = Instant::now() + MAX_BATCH_DELAY;
         let mut previous_queue_length = usize::MAX;
         while previous_queue_length != queue_length()
-            && queue_length() < FRAME_REQUESTS_MAX
+            && queue_length() < MAX_FRAME_REQUESTS
             && Instant::now() < deadline
         {
             previous_queue_length = queue_length();
@@ -95,7 +95,7 @@ mod tests {
     async fn unpolled_write_future_delays_only_one_outgoing_frame() {
         let batching = Batching::default();
         let _result = batching.track_result();
-        assert_eq!(measure_delay(&batching).await, BATCH_DELAY_MAX);
+        assert_eq!(measure_delay(&batching).await, MAX_BATCH_DELAY);
         assert_eq!(measure_delay(&batching).await, Duration::ZERO);
     }
 
@@ -103,7 +103,7 @@ mod tests {
     async fn measure_batch_size(interval: Duration) -> usize {
         let (batching, length) = (Batching::default(), Cell::new(0));
         let produce = async {
-            while length.replace(length.get() + 1) < 2 * FRAME_REQUESTS_MAX {
+            while length.replace(length.get() + 1) < 2 * MAX_FRAME_REQUESTS {
                 tokio::time::advance(interval).await;
             }
         };
@@ -117,7 +117,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batching_delay_is_bounded_while_the_send_queue_keeps_growing() {
-        assert_eq!(measure_batch_size(Duration::ZERO).await, FRAME_REQUESTS_MAX);
-        assert_eq!(measure_batch_size(BATCH_DELAY_MAX / 5).await, 6);
+        assert_eq!(measure_batch_size(Duration::ZERO).await, MAX_FRAME_REQUESTS);
+        assert_eq!(measure_batch_size(MAX_BATCH_DELAY / 5).await, 6);
     }
 }

@@ -22,10 +22,10 @@ use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::session::lock_mutex;
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
-use crate::wire::{Response, FRAME_BYTES_MAX, FRAME_REQUESTS_MAX};
+use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
 /// The timeout for the TCP connect and the handshake.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -167,7 +167,7 @@ async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Read
     if connect_attempts.is_empty() {
         return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
-    let failure = match timeout(CONNECT_TIMEOUT_MAX, select_ok(connect_attempts)).await {
+    let failure = match timeout(MAX_CONNECT_TIMEOUT, select_ok(connect_attempts)).await {
         Ok(Ok((halves, _))) => return Ok(halves),
         Ok(Err(failure)) => failure,
         Err(_) => Failure::Lost(format!("timed out connecting to {endpoint}")),
@@ -217,7 +217,7 @@ impl PendingRequests {
         let mut table = lock_mutex(&self.0);
         if table.requests.len() >= table.sweep_threshold {
             table.requests.retain(|_, (notifier, _)| !notifier.is_closed());
-            table.sweep_threshold = 2 * table.requests.len() + FRAME_REQUESTS_MAX;
+            table.sweep_threshold = 2 * table.requests.len() + MAX_FRAME_REQUESTS;
         }
         table
             .requests
@@ -260,8 +260,8 @@ async fn send_all(
         let mut frame = Vec::new();
         let (mut message_count, now) = (0, Instant::now());
         while let Some(mut message) = next_message.take() {
-            if message_count == FRAME_REQUESTS_MAX
-                || (message_count > 0 && frame.len() + message.body.len() > FRAME_BYTES_MAX)
+            if message_count == MAX_FRAME_REQUESTS
+                || (message_count > 0 && frame.len() + message.body.len() > MAX_FRAME_BYTES)
             {
                 *deferred_message = Some(message);
                 break;
@@ -299,7 +299,7 @@ async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests) -> 
         }
         // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
         bytes_since_yield += frame.len();
-        if bytes_since_yield >= FRAME_BYTES_MAX {
+        if bytes_since_yield >= MAX_FRAME_BYTES {
             bytes_since_yield = 0;
             yield_now().await;
         }
@@ -399,7 +399,7 @@ pub(crate) mod tests {
             pending_requests.add(&message(id, 1, &Inbox::new()));
         }
         let table = lock_mutex(&pending_requests.0);
-        assert!(table.requests.contains_key(&0) && table.requests.len() <= 2 * FRAME_REQUESTS_MAX);
+        assert!(table.requests.contains_key(&0) && table.requests.len() <= 2 * MAX_FRAME_REQUESTS);
     }
 
     #[tokio::test]

@@ -27,21 +27,21 @@ use crate::wire::{payload_bytes, Arguments};
 
 /// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
 /// window saves CPU time.
-const IN_FLIGHT_WRITE_WEIGHT_MAX: usize = 1_024;
+const MAX_IN_FLIGHT_WRITE_WEIGHT: usize = 1_024;
 /// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would
 /// time out while they wait in the node.
 const HEAVY_WRITE_WEIGHT: u32 = 4;
 /// A write is large if its key and values together exceed this size.
-const LIGHT_WRITE_BYTES_MAX: usize = 1_024;
+const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
 /// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
-const IN_FLIGHT_LOCKS_MAX: usize = 16_384;
+const MAX_IN_FLIGHT_LOCKS: usize = 16_384;
 /// Lease renewals have their own limit so that they do not wait behind a backlog of reads.
-const IN_FLIGHT_RENEWALS_MAX: usize = 1_024;
-const IN_FLIGHT_OTHER_REQUESTS_MAX: usize = 1_024;
+const MAX_IN_FLIGHT_RENEWALS: usize = 1_024;
+const MAX_IN_FLIGHT_OTHER_REQUESTS: usize = 1_024;
 /// The maximum number of watches per connection. A node accepts up to 1,000.
-const WATCHES_PER_CONNECTION_MAX: usize = 500;
+const MAX_WATCHES_PER_CONNECTION: usize = 500;
 /// The maximum timeout, 24 days. Much longer deadlines could overflow the clock.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 24 * 60 * 60);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 24 * 60 * 60);
 /// The timeout for fetching an endpoint's cluster ID.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request that a node of another cluster rejected.
@@ -95,16 +95,16 @@ impl Dispatcher {
             io_thread: IoThread::default(),
             session: Session::new(),
             endpoints,
-            timeout: timeout.min(REQUEST_TIMEOUT_MAX),
+            timeout: timeout.min(MAX_REQUEST_TIMEOUT),
             consistency,
             keyring: Arc::new(keyring),
             batching: Arc::default(),
             connections: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
-            write_permits: Semaphore::new(IN_FLIGHT_WRITE_WEIGHT_MAX),
-            lock_permits: Semaphore::new(IN_FLIGHT_LOCKS_MAX),
-            lease_renewal_permits: Semaphore::new(IN_FLIGHT_RENEWALS_MAX),
-            other_request_permits: Semaphore::new(IN_FLIGHT_OTHER_REQUESTS_MAX),
+            write_permits: Semaphore::new(MAX_IN_FLIGHT_WRITE_WEIGHT),
+            lock_permits: Semaphore::new(MAX_IN_FLIGHT_LOCKS),
+            lease_renewal_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
+            other_request_permits: Semaphore::new(MAX_IN_FLIGHT_OTHER_REQUESTS),
         }
     }
 
@@ -130,7 +130,7 @@ impl Dispatcher {
         let connections = pool.entry(endpoint.clone()).or_default();
         if let Some(connection) = connections
             .iter()
-            .find(|connection| connection.handle_count() <= WATCHES_PER_CONNECTION_MAX)
+            .find(|connection| connection.handle_count() <= MAX_WATCHES_PER_CONNECTION)
         {
             return connection.clone();
         }
@@ -404,13 +404,13 @@ impl Drop for QueuedAttempt {
     }
 }
 
-/// The share of `IN_FLIGHT_WRITE_WEIGHT_MAX` that a write takes.
+/// The share of `MAX_IN_FLIGHT_WRITE_WEIGHT` that a write takes.
 fn write_weight(write: &Request) -> u32 {
     let has_one_key = matches!(
         write.op,
         "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id"
     );
-    if has_one_key && payload_bytes(&write.arguments) <= LIGHT_WRITE_BYTES_MAX {
+    if has_one_key && payload_bytes(&write.arguments) <= MAX_LIGHT_WRITE_BYTES {
         1
     } else {
         HEAVY_WRITE_WEIGHT
@@ -506,7 +506,7 @@ mod tests {
         drop(writes);
         assert_eq!(
             dispatcher.write_permits.available_permits(),
-            IN_FLIGHT_WRITE_WEIGHT_MAX,
+            MAX_IN_FLIGHT_WRITE_WEIGHT,
             "cancelled writes free the window"
         );
         dispatcher.session.low_water() - 1
@@ -515,8 +515,8 @@ mod tests {
     #[tokio::test]
     async fn in_flight_limit_admits_more_small_writes_than_large_writes() {
         let put = |bytes| vec!["/k".into(), Value::Binary(vec![0; bytes])];
-        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES_MAX - 2)).await, 1_024);
-        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES_MAX - 1)).await, 256);
+        assert_eq!(count_admitted("put", put(MAX_LIGHT_WRITE_BYTES - 2)).await, 1_024);
+        assert_eq!(count_admitted("put", put(MAX_LIGHT_WRITE_BYTES - 1)).await, 256);
         assert_eq!(count_admitted("delete", vec!["/k".into()]).await, 1_024);
         assert_eq!(count_admitted("delete_prefix", vec!["/k".into()]).await, 256);
     }
@@ -646,7 +646,7 @@ mod tests {
         let dispatcher = dispatcher(&["a:1"], WAIT_LIMIT);
         dispatcher
             .other_request_permits
-            .forget_permits(IN_FLIGHT_OTHER_REQUESTS_MAX);
+            .forget_permits(MAX_IN_FLIGHT_OTHER_REQUESTS);
         let is_admitted = |op| {
             dispatcher
                 .acquire_permits(&dispatcher.request(op, Vec::new()))

@@ -20,7 +20,7 @@ use crate::session::{lock_mutex, Session};
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
 const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(20);
-const PROBE_BACKOFF_MAX: Duration = Duration::from_millis(200);
+const MAX_PROBE_BACKOFF: Duration = Duration::from_millis(200);
 /// The delay before the first member discovery. Short-lived clients skip discovery.
 const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
@@ -153,7 +153,7 @@ impl Endpoints {
                 Some((retry_at, _)) if *retry_at > now => continue,
                 Some((retry_at, backoff)) => {
                     *retry_at = now + *backoff;
-                    *backoff = PROBE_BACKOFF_MAX.min(2 * *backoff);
+                    *backoff = MAX_PROBE_BACKOFF.min(2 * *backoff);
                 }
                 None => {}
             }

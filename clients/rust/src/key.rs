@@ -15,7 +15,7 @@ const KEY_BYTES: usize = 32;
 const ACCESS_KEY_PREFIX: &str = "danube-user:";
 const CLUSTER_KEY_PREFIX: &str = "danube-cluster:";
 const KEY_FORMAT_VERSION: u8 = 1;
-const KEYS_PER_FILE_MAX: usize = 2;
+const MAX_KEYS_PER_FILE: usize = 2;
 /// Characters trimmed from environment variables. `docker --env-file` passes quotes through literally.
 const TRIMMED_CHARACTERS: [char; 6] = [' ', '\t', '\r', '\n', '\'', '"'];
 
@@ -182,7 +182,7 @@ fn parse_keys(text: &str, source: &str) -> Result<LoadedKeys> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .map(|line| parse_line(line, source))
         .collect::<Result<_>>()?;
-    if access_keys.is_empty() || access_keys.len() > KEYS_PER_FILE_MAX {
+    if access_keys.is_empty() || access_keys.len() > MAX_KEYS_PER_FILE {
         let message = format!("{source} must contain one access key, or two during a cluster key rotation");
         return Err(Error::invalid(message));
     }

@@ -17,8 +17,8 @@ pub enum State {
 
 /// The deadline `limit` from now, capped so that it cannot overflow an `Instant`.
 pub(crate) fn deadline_after(limit: Duration) -> Instant {
-    const TIME_LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
-    Instant::now() + limit.min(TIME_LIMIT_MAX)
+    const MAX_TIME_LIMIT: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
+    Instant::now() + limit.min(MAX_TIME_LIMIT)
 }
 
 /// The time since boot. Like a lease's TTL, this clock keeps running while the machine is suspended.

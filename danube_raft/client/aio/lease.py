@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from danube_raft.client.aio.managed import (
-    RETRY_BACKOFF_MAX_MS,
+    MAX_RETRY_BACKOFF_MS,
     RETRY_BACKOFF_MIN_MS,
     TRANSIENT_ERRORS,
     AsyncManagedResource,
@@ -497,7 +497,7 @@ class AsyncLock(AsyncLease):
             except TRANSIENT_ERRORS as error:
                 self._last_error = error
                 await asyncio.sleep(delay_ms / 1_000)
-                delay_ms = min(2 * delay_ms, RETRY_BACKOFF_MAX_MS)
+                delay_ms = min(2 * delay_ms, MAX_RETRY_BACKOFF_MS)
             else:
                 self._last_error = None
                 if queue_position and not self._loss_reason:
@@ -519,7 +519,7 @@ class AsyncLock(AsyncLease):
                     if (self.key, self._token) not in existing_keys or await self._wait_for_key_change(watch):
                         self._mark_lost("its key was deleted or modified")
                         return
-            await asyncio.sleep(RETRY_BACKOFF_MAX_MS / 1_000)
+            await asyncio.sleep(MAX_RETRY_BACKOFF_MS / 1_000)
 
     async def _wait_for_key_change(self, watch: AsyncWatch) -> bool:
         """Wait for a change of the lock's key, ignoring longer keys. Returns False if the watch is closed."""

@@ -32,7 +32,7 @@ from danube_raft.errors import (
 TRANSIENT_ERRORS = (*RETRYABLE_ERRORS, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
 """Errors after which a retry may succeed, on the same node or on another."""
 RETRY_BACKOFF_MIN_MS = 100
-RETRY_BACKOFF_MAX_MS = 2_000
+MAX_RETRY_BACKOFF_MS = 2_000
 """Bounds of the exponential backoff after a failed attempt."""
 
 

@@ -18,7 +18,7 @@ from typing import Self, TypeAlias
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.managed import (
-    RETRY_BACKOFF_MAX_MS,
+    MAX_RETRY_BACKOFF_MS,
     RETRY_BACKOFF_MIN_MS,
     TRANSIENT_ERRORS,
     AsyncManagedResource,
@@ -153,7 +153,7 @@ class AsyncConnection(AsyncManagedResource):
                 return await self._open_watch()
             self._notify_listeners(self.state)
             await asyncio.sleep(backoff_ms / 1_000)
-            backoff_ms = min(2 * backoff_ms, RETRY_BACKOFF_MAX_MS)
+            backoff_ms = min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS)
 
     async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""

@@ -2,7 +2,7 @@
 
 The client belongs to the event loop that first used it, as its timers and futures do.
 
-At most WRITE_PERMITS_MAX writes, LOCK_REQUESTS_MAX lock requests and OTHER_REQUESTS_MAX other requests are in flight.
+At most MAX_WRITE_PERMITS writes, MAX_LOCK_REQUESTS lock requests and MAX_OTHER_REQUESTS other requests are in flight.
 Further requests wait for a permit until their deadline, as does a write that is too far ahead of the oldest write in
 flight (see `ClientSession`).
 
@@ -36,15 +36,15 @@ from danube_raft.wire import limits
 from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
 
-WRITE_PERMITS_MAX = 1_024
+MAX_WRITE_PERMITS = 1_024
 """Permits for writes in flight."""
 BYTES_PER_WRITE_PERMIT = 4_096
-PERMITS_PER_WRITE_MAX = 4
-"""A write takes one more permit for each BYTES_PER_WRITE_PERMIT, up to PERMITS_PER_WRITE_MAX in all. Otherwise a
+MAX_PERMITS_PER_WRITE = 4
+"""A write takes one more permit for each BYTES_PER_WRITE_PERMIT, up to MAX_PERMITS_PER_WRITE in all. Otherwise a
 thousand large writes would wait in the node until their attempts time out and are retried."""
-OTHER_REQUESTS_MAX = 1_024
+MAX_OTHER_REQUESTS = 1_024
 """Reads and other requests in flight at the same time."""
-LOCK_REQUESTS_MAX = 16_384
+MAX_LOCK_REQUESTS = 16_384
 """Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
@@ -80,10 +80,10 @@ class AsyncPool:
         self._in_flight_count = 0
         """The number of requests and pipelines in flight."""
         self._requests_drained_future: asyncio.Future[None] | None = None
-        self._write_permits = AsyncPermits(WRITE_PERMITS_MAX)
+        self._write_permits = AsyncPermits(MAX_WRITE_PERMITS)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
-        self._lock_request_permits = AsyncPermits(LOCK_REQUESTS_MAX)
-        self._other_request_permits = AsyncPermits(OTHER_REQUESTS_MAX)
+        self._lock_request_permits = AsyncPermits(MAX_LOCK_REQUESTS)
+        self._other_request_permits = AsyncPermits(MAX_OTHER_REQUESTS)
 
     async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
         """Run `discover` while no other task does. Returns False if the wait for another task times out."""
@@ -140,7 +140,7 @@ class AsyncPool:
         if is_write:
             semaphore, permit_count = (
                 self._write_permits,
-                min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, PERMITS_PER_WRITE_MAX),
+                min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, MAX_PERMITS_PER_WRITE),
             )
         elif op == "lock":
             semaphore = self._lock_request_permits

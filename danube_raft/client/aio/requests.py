@@ -16,7 +16,7 @@ from danube_raft.client.aio.channel import sleep_ms
 from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core import cluster, operation
-from danube_raft.client.core.call import TIMEOUT_MAX_MS, TIMEOUT_MS, Call
+from danube_raft.client.core.call import MAX_TIMEOUT_MS, TIMEOUT_MS, Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
@@ -55,8 +55,8 @@ class AsyncStoreBase:
         key: str | None = None,
         key_file: str | Path | None = None,
     ) -> None:
-        if type(timeout_ms) is not int or not 1 <= timeout_ms <= TIMEOUT_MAX_MS:
-            raise InvalidArgument(f"timeout_ms must be an integer from 1 to {TIMEOUT_MAX_MS}")
+        if type(timeout_ms) is not int or not 1 <= timeout_ms <= MAX_TIMEOUT_MS:
+            raise InvalidArgument(f"timeout_ms must be an integer from 1 to {MAX_TIMEOUT_MS}")
         # Validate the consistency level now, rather than at the first read.
         validate_before_sending("status", (), timeout_ms, consistency)
         self._endpoints = Endpoints.parse(endpoints)

@@ -77,7 +77,7 @@ class Backlog:
             self._current_batch_keys.add(job.key)
         self._open_batch.append(job)
         self._current_batch_bytes += job.size
-        if len(self._open_batch) >= pipeline.BATCH_ITEMS_MAX or self._current_batch_bytes >= pipeline.BATCH_BYTES_MAX:
+        if len(self._open_batch) >= pipeline.MAX_BATCH_ITEMS or self._current_batch_bytes >= pipeline.MAX_BATCH_BYTES:
             self._seal_current_batch()
         return bool(self._full_batches)
 

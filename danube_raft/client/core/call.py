@@ -33,17 +33,17 @@ from danube_raft.wire.operations import OPERATIONS
 
 TIMEOUT_MS = 5_000
 """Default timeout of a request."""
-TIMEOUT_MAX_MS = 2**31 - 1
+MAX_TIMEOUT_MS = 2**31 - 1
 """The maximum timeout: 24 days, the longest that all relevant system calls accept."""
 ATTEMPT_TIMEOUT_MS = 1_000
 """A request fails over if its endpoint does not respond within this time, or within half of the timeout."""
 DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
-BACKOFF_MAX_MS = 500
+MAX_BACKOFF_MS = 500
 """Bounds of the exponential backoff, with jitter, after a retryable rejection."""
 
-AUTH_FAILURES_MAX = 3
+MAX_AUTH_FAILURES = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
 causes: the key file may contain two keys, or the node may have restarted during a handshake."""
 
@@ -275,12 +275,12 @@ class Call:
         """
         self._auth_failure = auth_failure
         self._auth_failed_endpoints += (self._endpoint_index,)
-        if self._auth_failed_endpoints.count(self._endpoint_index) < AUTH_FAILURES_MAX:
+        if self._auth_failed_endpoints.count(self._endpoint_index) < MAX_AUTH_FAILURES:
             return False
         # If the access key has worked before, keep trying, because an endpoint that is down may recover.
         endpoint_indexes = range(len(self._endpoints.addresses))
         if not self._endpoints.has_responded or all(
-            self._auth_failed_endpoints.count(endpoint_index) >= AUTH_FAILURES_MAX
+            self._auth_failed_endpoints.count(endpoint_index) >= MAX_AUTH_FAILURES
             for endpoint_index in endpoint_indexes
         ):
             raise self.classify_local_error(errors.Unauthenticated(auth_failure))
@@ -417,7 +417,7 @@ class Call:
             self._endpoints.deprioritize(self._endpoint_index)
             self._rotate_endpoint()
             self._schedule_retry(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
-            self._backoff_ms = min(2 * self._backoff_ms, BACKOFF_MAX_MS)
+            self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
         elif self._op == "change_members" and self._unsettled_request_ids:
             raise uncertain_member_change_error(error)
         else:

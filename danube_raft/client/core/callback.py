@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 SLOW_CALLBACK_THRESHOLD_MS = 50
 """Calls shorter than this are not recorded."""
-SLOW_CALL_HISTORY_MAX = 100
+MAX_SLOW_CALL_HISTORY = 100
 """Maximum number of slow calls to record."""
 
 
@@ -50,7 +50,7 @@ class CallbackTimer:
             ended_at = now_ms()
             if ended_at - started_at >= SLOW_CALLBACK_THRESHOLD_MS:
                 self._slow_calls = (
-                    *self._slow_calls[1 - SLOW_CALL_HISTORY_MAX :],
+                    *self._slow_calls[1 - MAX_SLOW_CALL_HISTORY :],
                     _Invocation(callback, started_at, ended_at),
                 )
             self._running_calls = ()

@@ -29,7 +29,7 @@ from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS, TxnOp, TxnRe
 T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
-OPTIMISTIC_ATTEMPTS_MAX = 10
+MAX_OPTIMISTIC_ATTEMPTS = 10
 """Maximum number of optimistic attempts that `_run_txn_optimistically` makes under contention."""
 
 
@@ -131,7 +131,7 @@ def _run_txn_optimistically(
     condition that they have not changed.
     """
     succeeded, guard_conditions = True, conditions
-    for _ in range(OPTIMISTIC_ATTEMPTS_MAX):
+    for _ in range(MAX_OPTIMISTIC_ATTEMPTS):
         guarded_op = TxnOp(compare=_encode_conditions(codec, guard_conditions), then=op.then if succeeded else op.else_)
         result: TxnResult
         result, revision = yield build_request(guarded_op, lambda result: result)

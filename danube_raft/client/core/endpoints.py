@@ -10,10 +10,10 @@ from danube_raft.net import is_unix_endpoint
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
 RETRY_BACKOFF_MIN_MS = 20
-RETRY_BACKOFF_MAX_MS = 200
+MAX_RETRY_BACKOFF_MS = 200
 """Bounds of the exponential backoff before an unreachable endpoint is retried."""
 
-IDLE_WRITE_LATENCY_MAX_MS = 20
+MAX_IDLE_WRITE_LATENCY_MS = 20
 """A slower write indicates a busy cluster. Writes then use the preferred endpoint, like reads, to spread the load."""
 READ_FROM_LEADER_WINDOW_MS = 20
 """For this long after a write at the leader, the other nodes may not have applied it."""
@@ -113,7 +113,7 @@ class Endpoints:
         A watch sees a write sooner if both use the same node.
         """
         if self.leader_index is not None and (
-            (is_idle and self._last_write_latency_ms < IDLE_WRITE_LATENCY_MAX_MS)
+            (is_idle and self._last_write_latency_ms < MAX_IDLE_WRITE_LATENCY_MS)
             if is_write
             else now < self._read_from_leader_until
         ):
@@ -145,7 +145,7 @@ class Endpoints:
                 if backoff_ms:
                     self._retry_state_by_index[candidate_index] = (
                         now + backoff_ms,
-                        min(2 * backoff_ms, RETRY_BACKOFF_MAX_MS),
+                        min(2 * backoff_ms, MAX_RETRY_BACKOFF_MS),
                     )
                 return candidate_index
         return None

@@ -41,14 +41,14 @@ from danube_raft.net import enable_keepalive, ipc_url, is_ip_address, is_unix_en
 
 T = TypeVar("T")
 
-SOCKETS_MAX = 16_384
+MAX_SOCKETS = 16_384
 """Maximum number of sockets per client, including those of its watches."""
 DEAD_PEER_TIMEOUT_MS = 4_000
 """A connection is considered lost when its peer has been unreachable for this long."""
 TCP_CONNECT_TIMEOUT_MS = 2_000
 """If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
 system would keep trying for minutes, at increasing intervals."""
-RECONNECT_INTERVAL_MAX_MS = 2**31 - 1
+MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 
 _CONNECTION_LOST_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
@@ -117,7 +117,7 @@ class ForkGuard:
 def open_context() -> zmq.Context[Any]:
     """Open the ZeroMQ context for all sockets of a store."""
     context = SignalSafeContext()
-    context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+    context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
     # When an unclosed context is garbage-collected, it must close its sockets, or it waits for them forever. pyzmq
     # tracks them with weak references, which are already cleared if the sockets are collected together with the
     # context.
@@ -220,7 +220,7 @@ class Link:
 
     def _open(self, context: zmq.Context[Any]) -> None:
         _configure_dealer(self.socket, context, self._curve_key)
-        self.socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MAX_MS)
+        self.socket.setsockopt(zmq.RECONNECT_IVL, MAX_RECONNECT_INTERVAL_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_CONNECT_TIMEOUT_MS)
         self.monitor.open(context, zmq.PULL)
         monitor_address = f"inproc://link-{next(_link_id_counter)}"

@@ -23,10 +23,10 @@ from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
 
-FRAME_BYTES_MAX = 1 << 20
-FRAME_REQUESTS_MAX = 1_000
+MAX_FRAME_BYTES = 1 << 20
+MAX_FRAME_REQUESTS = 1_000
 """Limits of one frame. Every node accepts as much (see the `GUARANTEED_` constants in `wire/limits.py`)."""
-FRAMES_PER_RECEIVE_MAX = 64
+MAX_FRAMES_PER_RECEIVE = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
 
@@ -111,7 +111,7 @@ class Multiplexer:
             frame_bytes = 0
             for pending, body in queue.items():
                 frame_bytes += len(body)
-                if frame and (frame_bytes > FRAME_BYTES_MAX or len(frame) == FRAME_REQUESTS_MAX):
+                if frame and (frame_bytes > MAX_FRAME_BYTES or len(frame) == MAX_FRAME_REQUESTS):
                     break
                 frame[pending] = body
             if not link.send(b"".join(frame.values())):
@@ -125,7 +125,7 @@ class Multiplexer:
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
-        for _ in range(FRAMES_PER_RECEIVE_MAX):
+        for _ in range(MAX_FRAMES_PER_RECEIVE):
             body = link.receive()
             if body is None:
                 return True

@@ -32,17 +32,17 @@ from danube_raft.client.value import Codec
 from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
 from danube_raft.wire.client import needs_deduplication_serial
 
-BATCH_ITEMS_MAX = 10_000
-BATCH_BYTES_MAX = 16 << 20
+MAX_BATCH_ITEMS = 10_000
+MAX_BATCH_BYTES = 16 << 20
 """Limits of the input that is read ahead. The byte limit also applies to the results that wait to be reported."""
 WINDOW_REQUESTS_MIN = 64
-WINDOW_REQUESTS_MAX = 2_048
-WINDOW_BYTES_MAX = 4 << 20
+MAX_WINDOW_REQUESTS = 2_048
+MAX_WINDOW_BYTES = 4 << 20
 """Limits of what is in flight. The window leaves half of the session's serials to other writers."""
 SLOW_RESPONSE_MS = 400
 """The window grows by one with each faster response, and shrinks by one with each slower response, down to its minimum.
 Otherwise requests would queue in a slow cluster until they are retried, which adds to its load."""
-JOBS_PER_WINDOW_REFILL_MAX = 256
+MAX_JOBS_PER_WINDOW_REFILL = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
 RESPONSE_SIZE_DECAY_FACTOR = 0.99
 """With each response, the expected size of responses shrinks by this factor, unless the response is larger."""
@@ -212,7 +212,7 @@ class Pipeline(Generic[PermitsT]):
         now = now_ms()
         self._process_completed_calls(now)
         self.is_waiting_for_permit = self._can_start_more_jobs = False
-        for _ in range(JOBS_PER_WINDOW_REFILL_MAX):
+        for _ in range(MAX_JOBS_PER_WINDOW_REFILL):
             queue = self._next_job_queue()
             if not queue or self._is_window_full():
                 return
@@ -244,7 +244,7 @@ class Pipeline(Generic[PermitsT]):
             self._jobs_with_next_request
             or self.has_stopped_on_error
             or self.has_timed_out
-            or self._unreported_result_bytes >= BATCH_BYTES_MAX
+            or self._unreported_result_bytes >= MAX_BATCH_BYTES
         ):
             return self._jobs_with_next_request
         return self.queued_jobs
@@ -260,7 +260,7 @@ class Pipeline(Generic[PermitsT]):
         in_flight_count = len(self._in_flight)
         return (
             in_flight_count >= self._window_size
-            or self._in_flight_request_bytes + in_flight_count * self._expected_response_bytes >= WINDOW_BYTES_MAX
+            or self._in_flight_request_bytes + in_flight_count * self._expected_response_bytes >= MAX_WINDOW_BYTES
         )
 
     def _start_job(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
@@ -306,7 +306,7 @@ class Pipeline(Generic[PermitsT]):
                     job.has_succeeded = True
             except DanubeRaftError as error:
                 self._fail_job(job, error)
-        self._window_size = min(max(self._window_size, WINDOW_REQUESTS_MIN), WINDOW_REQUESTS_MAX)
+        self._window_size = min(max(self._window_size, WINDOW_REQUESTS_MIN), MAX_WINDOW_REQUESTS)
 
     def _fail_job(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error

@@ -28,7 +28,7 @@ from danube_raft.client.core.poller import has_greenlets
 T = TypeVar("T")
 
 JOIN_POLL_MIN_S = 0.000_2
-JOIN_POLL_MAX_S = 0.02
+MAX_JOIN_POLL_S = 0.02
 
 _shielded_thread_ids: set[int] = set()
 _finalizers: dict[ThreadFinalizer, weakref.ref[Any]] = {}
@@ -163,4 +163,4 @@ def _wait_for_exit(thread: threading.Thread) -> None:
     delay_s = JOIN_POLL_MIN_S
     while thread.is_alive():
         time.sleep(delay_s)
-        delay_s = min(1.5 * delay_s, JOIN_POLL_MAX_S)
+        delay_s = min(1.5 * delay_s, MAX_JOIN_POLL_S)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
-from danube_raft.client.core.call import AUTH_FAILURES_MAX, NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS, decode_error
+from danube_raft.client.core.call import MAX_AUTH_FAILURES, NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS, decode_error
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
@@ -33,7 +33,7 @@ FAST_PROGRESS_POLL_INTERVAL_MS = 20
 PROBE_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
 RESUME_BACKOFF_MIN_MS = 20
-RESUME_BACKOFF_MAX_MS = 1_000
+MAX_RESUME_BACKOFF_MS = 1_000
 """Bounds of the exponential backoff before the watch tries the next endpoint."""
 
 
@@ -199,10 +199,10 @@ class WatchProtocol:
         self.connected = self.has_node_replied = False
         self._disconnect_count += 1
         self._auth_failure_count += bool(auth_failure)
-        if auth_failure and self._auth_failure_count >= AUTH_FAILURES_MAX * self._endpoint_count:
+        if auth_failure and self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count:
             self.error = errors.Unauthenticated(auth_failure)
         self.retry_at = now + self._backoff_ms
-        self._backoff_ms = min(2 * self._backoff_ms, RESUME_BACKOFF_MAX_MS)
+        self._backoff_ms = min(2 * self._backoff_ms, MAX_RESUME_BACKOFF_MS)
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
-from danube_raft.client.core.call import TIMEOUT_MAX_MS
+from danube_raft.client.core.call import MAX_TIMEOUT_MS
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
@@ -168,7 +168,7 @@ class BackgroundThread:
             )
         self.check_usable()
         job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs), now_ms()
-        timeout_s = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_THREAD_GRACE_MS) / 1_000
+        timeout_s = None if timeout_ms is None else (min(timeout_ms, MAX_TIMEOUT_MS) + BUSY_THREAD_GRACE_MS) / 1_000
 
         def submit_and_wait() -> tuple[T, BaseException | None]:
             run_shielded(self._submit, job)

@@ -33,9 +33,9 @@ from danube_raft.errors import Overloaded
 from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
 
-CHANNELS_MAX = 128
+MAX_CHANNELS = 128
 """Requests of one store at the same time. More threads wait for a channel."""
-TWO_LINK_CONCURRENCY_MAX = 8
+MAX_TWO_LINK_CONCURRENCY = 8
 """Up to this many concurrent requests, each channel keeps two connections. Otherwise threads that alternate on a
 channel would reconnect for every other request."""
 SHARED_CHANNEL_CONCURRENCY_MIN = 12
@@ -74,7 +74,7 @@ class Pool:
         self._idle_channels: dict[Channel, None] = {}
         """The channels that are probably free, with the most recently used one last. Their locks decide."""
         self._shared_channel: SharedChannel | None = None
-        self._request_permits = ClaimSemaphore(CHANNELS_MAX)
+        self._request_permits = ClaimSemaphore(MAX_CHANNELS)
         self._serial_waiters = WaitQueue()
 
     @property
@@ -153,7 +153,7 @@ class Pool:
                 # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
                 # connections.
                 channel.run(
-                    call, 1 if endpoints.leader_index is None or in_flight_count > TWO_LINK_CONCURRENCY_MAX else 2
+                    call, 1 if endpoints.leader_index is None or in_flight_count > MAX_TWO_LINK_CONCURRENCY else 2
                 )
             finally:
                 self._release_channel(claim, channel)
@@ -183,7 +183,7 @@ class Pool:
     def _admit_request(self, claim: Claim, timeout_ms: float) -> int:
         """Admit a request until `_finish_request`, and return the number of concurrent requests."""
         if not self._request_permits.acquire(claim, timeout_ms):
-            raise Overloaded(f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight")
+            raise Overloaded(f"the request was not sent: this client already has {MAX_CHANNELS} requests in flight")
         # If another thread closes the client concurrently, at least one of the two threads sees the other's update.
         if self.owner.closed:
             self.owner.check_usable()

@@ -28,5 +28,5 @@ class InputReader:
     def read_batch(self) -> list[Job]:
         """Return the next batch, or no jobs at the end of the input."""
         while self._backlog.needs_items:
-            self._backlog.read(self._items, pipeline.BATCH_ITEMS_MAX)
+            self._backlog.read(self._items, pipeline.MAX_BATCH_ITEMS)
         return self._backlog.pop_batch()

@@ -97,7 +97,7 @@ from danube_raft.wire.user_operations import (
 )
 
 T = TypeVar("T")
-MIRROR_MAX_BYTES = 256 << 20
+MAX_MIRROR_BYTES = 256 << 20
 """Default memory limit of a mirror."""
 
 
@@ -679,7 +679,7 @@ class MetadataStore(StoreBase):
         prefix: str | bytes,
         *,
         on_change: Callable[[list[Event]], object] | None = None,
-        max_bytes: int = MIRROR_MAX_BYTES,
+        max_bytes: int = MAX_MIRROR_BYTES,
     ) -> Mirror:
         """Create a mirror: a live, in-memory copy of the records under a prefix.
 

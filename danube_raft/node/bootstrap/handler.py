@@ -30,7 +30,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.config import SEEDS_MAX, Config, are_member_addresses
+from danube_raft.config import MAX_SEEDS, Config, are_member_addresses
 from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
 from danube_raft.kv import limits
 from danube_raft.node.boot import requested_bootstrap_record
@@ -229,10 +229,10 @@ class Bootstrap(Handler):
         if (
             configuration.outgoing
             or len(set(member_ids)) != len(member_ids)
-            or len(member_ids) > SEEDS_MAX
+            or len(member_ids) > MAX_SEEDS
             or configuration.voters != tuple(member_ids)
         ):
-            return f"the initial configuration must contain only voters, and at most {SEEDS_MAX}"
+            return f"the initial configuration must contain only voters, and at most {MAX_SEEDS}"
         for member in members:
             if not are_member_addresses(member.raft_addr, member.client_addr):
                 return f"{_describe_member(member)} has an address that other nodes cannot connect to"

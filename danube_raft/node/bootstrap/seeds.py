@@ -23,7 +23,7 @@ from danube_raft.wire.peer import NodeInfo
 
 PROBE_INTERVAL_MS = 100
 REPLY_TIMEOUT_MS = 1_000
-REPLY_MAX_AGE_MS = 2_000
+MAX_REPLY_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
 
 
@@ -59,7 +59,7 @@ class Seed:
 
     def has_recent_reply(self, now: int) -> bool:
         """Whether the last reply is recent enough for a decision."""
-        return self.info is not None and now - self._reply_received_at <= REPLY_MAX_AGE_MS
+        return self.info is not None and now - self._reply_received_at <= MAX_REPLY_AGE_MS
 
 
 class Seeds:

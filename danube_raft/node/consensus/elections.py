@@ -25,11 +25,11 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
-RECENT_EVENTS_MAX = 20
+MAX_RECENT_EVENTS = 20
 """The number of lines that `diagnostics` returns."""
-LEADER_CHANGE_CAUSE_MAX_AGE_MS = 3_000
+MAX_LEADER_CHANGE_CAUSE_AGE_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
-ROUND_TRIP_SAMPLES_MAX = 20
+MAX_ROUND_TRIP_SAMPLES = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
 
 log = logging.getLogger("danube_raft.consensus")
@@ -42,7 +42,7 @@ class _LeaderChangeCause(NamedTuple):
     description: str
 
 
-_NO_LEADER_CHANGE_CAUSE = _LeaderChangeCause(-LEADER_CHANGE_CAUSE_MAX_AGE_MS, "")
+_NO_LEADER_CHANGE_CAUSE = _LeaderChangeCause(-MAX_LEADER_CHANGE_CAUSE_AGE_MS, "")
 
 
 def _format_seconds(ms: int) -> str:
@@ -70,7 +70,7 @@ class Elections(Collaborator):
         """The time and description of the last pause and of the last transfer."""
         self._leader_disconnected_at = -1
         """When the connection to the leader was last closed."""
-        self._recent_events: deque[tuple[int, int, str, str]] = deque(maxlen=RECENT_EVENTS_MAX)
+        self._recent_events: deque[tuple[int, int, str, str]] = deque(maxlen=MAX_RECENT_EVENTS)
 
     # ---------------------------------------------------------------- possible causes
 
@@ -154,9 +154,9 @@ class Elections(Collaborator):
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
-        if now - self._last_leader_transfer.time_ms < LEADER_CHANGE_CAUSE_MAX_AGE_MS and not has_transfer_failed:
+        if now - self._last_leader_transfer.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS and not has_transfer_failed:
             return self._last_leader_transfer.description
-        was_paused = now - self._last_process_pause.time_ms < LEADER_CHANGE_CAUSE_MAX_AGE_MS
+        was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS
         if was_leader:
             return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
         if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
@@ -229,7 +229,7 @@ class RoundTrips(Collaborator):
             round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
             self._histogram.observe(round_trip_ms * 1_000_000)
             if header.sender not in self._recent_rtt_ms_by_peer:
-                self._recent_rtt_ms_by_peer[header.sender] = deque(maxlen=ROUND_TRIP_SAMPLES_MAX)
+                self._recent_rtt_ms_by_peer[header.sender] = deque(maxlen=MAX_ROUND_TRIP_SAMPLES)
             self._recent_rtt_ms_by_peer[header.sender].append(round_trip_ms)
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002

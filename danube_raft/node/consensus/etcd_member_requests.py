@@ -23,15 +23,15 @@ from danube_raft.node.consensus.member_changes import (
     LEADER_NOT_READY_MESSAGE,
     MemberChanges,
 )
-from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber
+from danube_raft.node.consensus.prober import MAX_REPLY_AGE_MS, NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import cluster_operations
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp
 from danube_raft.wire.entry import EtcdMember, MemberChangeRecord
 from danube_raft.wire.status import EtcdMemberStatus, MemberChangeProgress
 
-RESERVATIONS_MAX = 8
-TRACKED_URLS_MAX = 4
+MAX_RESERVATIONS = 8
+MAX_TRACKED_URLS = 4
 """How many peer URLs of a reservation are probed, or recorded in the history."""
 WAITING_FOR_COMMIT_MESSAGE = "waiting for the change to be committed"
 WAITING_FOR_CATCH_UP_MESSAGE = "waiting for it to catch up"
@@ -108,7 +108,7 @@ class EtcdMemberRequests:
         check_leader_is_connectable(self._state.config)
         if op.learner and 0 < self._state.config.etcd_max_learners <= sum(member["is_learner"] for member in members):
             raise Rejected(cluster_operations.TOO_MANY_LEARNERS)
-        if len(core.configuration.reservations) >= RESERVATIONS_MAX:
+        if len(core.configuration.reservations) >= MAX_RESERVATIONS:
             raise Rejected(cluster_operations.TOO_MANY_RESERVATIONS)
         self._change_rows(core, etcd_members.with_row(core.configuration, reservation), now)
         log.info("reserved member %x for %s", op.member_id, ",".join(reservation.peer_urls))
@@ -123,9 +123,9 @@ class EtcdMemberRequests:
 
     def _find_waiting_node(self, op: ChangeEtcdMembersOp, now: int) -> int:
         """Probe the first peer URLs. Returns the ID of a node that has responded there and has no log yet, or 0."""
-        for address in sorted(peer_url_addresses(op.peer_urls[:TRACKED_URLS_MAX])):
+        for address in sorted(peer_url_addresses(op.peer_urls[:MAX_TRACKED_URLS])):
             result = self._prober.poll(address, now)
-            if result and result.info and not result.info.initialised and now - result.received_at <= REPLY_MAX_AGE_MS:
+            if result and result.info and not result.info.initialised and now - result.received_at <= MAX_REPLY_AGE_MS:
                 return result.info.node_id
         return 0
 
@@ -145,7 +145,7 @@ class EtcdMemberRequests:
         rows = tuple(row for row in configuration.etcd_members if row.member_id != reservation.member_id)
         reason = f"the reservation of member {reservation.member_id:x}, by an operator"
         addresses = sorted(peer_url_addresses(reservation.peer_urls))
-        changes = [MemberChangeRecord(0, "removed", 0, address, reason) for address in addresses[:TRACKED_URLS_MAX]]
+        changes = [MemberChangeRecord(0, "removed", 0, address, reason) for address in addresses[:MAX_TRACKED_URLS]]
         self._member_changes.start_change(core, configuration.members, changes, force=True, now=now, rows=rows)
         return build_progress(0, "", WAITING_FOR_COMMIT_MESSAGE)
 

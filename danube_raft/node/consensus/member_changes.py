@@ -39,7 +39,7 @@ from danube_raft.wire.entry import (
     MemberChangeRecord,
 )
 
-JOINING_NODES_MAX = 8
+MAX_JOINING_NODES = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
 JOIN_TIMEOUT_MS = 3_000
 """The leader stops replicating to a joining node that has sent no Join for this long."""
@@ -151,7 +151,7 @@ class MemberChanges(Collaborator):
                 return
             replaced_node_ids = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
         node = self.joining_nodes.get(sender)
-        if node is None and len(self.joining_nodes) >= JOINING_NODES_MAX:
+        if node is None and len(self.joining_nodes) >= MAX_JOINING_NODES:
             return  # the node will retry
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)

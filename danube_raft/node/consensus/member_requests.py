@@ -34,7 +34,7 @@ from danube_raft.node.consensus.etcd_member_requests import (
 )
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.member_changes import LEADER_LEAVING_MESSAGE, LEADER_NOT_READY_MESSAGE, MemberChanges
-from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber, ProbeResult
+from danube_raft.node.consensus.prober import MAX_REPLY_AGE_MS, NodeProber, ProbeResult
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
@@ -225,7 +225,7 @@ class MemberRequests(Collaborator):
         recent_probe_results = {
             candidate: result
             for candidate, result in replies
-            if result and now - result.received_at <= REPLY_MAX_AGE_MS
+            if result and now - result.received_at <= MAX_REPLY_AGE_MS
         }
         if address not in recent_probe_results:
             return self._handle_unresponsive_address(core, address)

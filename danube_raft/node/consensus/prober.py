@@ -13,11 +13,11 @@ from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
 from danube_raft.wire import peer
 
 PROBE_INTERVAL_MS = 400
-REPLY_MAX_AGE_MS = 2_000
+MAX_REPLY_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
-POLL_MAX_AGE_MS = 5_000
+MAX_POLL_AGE_MS = 5_000
 """How long after the last poll an address still counts as awaited."""
-CACHED_ADDRESSES_MAX = 64
+MAX_CACHED_ADDRESSES = 64
 
 
 class ProbeResult(NamedTuple):
@@ -46,7 +46,7 @@ class NodeProber:
 
     def poll(self, address: str, now: int) -> ProbeResult | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""
-        if len(self._last_probe_time_by_address) > CACHED_ADDRESSES_MAX:
+        if len(self._last_probe_time_by_address) > MAX_CACHED_ADDRESSES:
             self._last_probe_time_by_address.clear()
             self._probe_results_by_address.clear()
         if now - self._last_probe_time_by_address.get(address, -PROBE_INTERVAL_MS) >= PROBE_INTERVAL_MS:
@@ -60,8 +60,8 @@ class NodeProber:
         return {
             address
             for address, probed_at in self._last_probe_time_by_address.items()
-            if now - probed_at <= POLL_MAX_AGE_MS
-            and (address not in results or probed_at - results[address].received_at > REPLY_MAX_AGE_MS)
+            if now - probed_at <= MAX_POLL_AGE_MS
+            and (address not in results or probed_at - results[address].received_at > MAX_REPLY_AGE_MS)
         }
 
     def record_reply(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:

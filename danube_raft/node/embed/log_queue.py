@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from danube_raft.wire.status import DroppedLogLines
 
-QUEUE_MAX_RECORDS = 4_096
+MAX_QUEUE_RECORDS = 4_096
 CLOSE_TIMEOUT_S = 2.0
 """How long a stopping node waits for the handlers to process the queued records."""
 
@@ -51,7 +51,7 @@ class LogQueue:
 
     def put(self, record: logging.LogRecord) -> None:
         """Queue a record, or drop it if the queue is full."""
-        if self._records.qsize() < QUEUE_MAX_RECORDS:
+        if self._records.qsize() < MAX_QUEUE_RECORDS:
             # The arguments may change before the record is delivered. The handlers report an invalid format.
             with suppress(TypeError, ValueError):
                 record.msg, record.args = record.getMessage(), None

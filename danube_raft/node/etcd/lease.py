@@ -31,7 +31,7 @@ from danube_raft.wire.limits import MAX_INTEGER
 
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
-TTL_MAX_S: Final = 9_000_000_000
+MAX_TTL_S: Final = 9_000_000_000
 RETRY_DELAY_S: Final = 0.1
 """Delay before a keep-alive is retried."""
 LEADER_WAIT_TIMEOUT_MS: Final = 1_000
@@ -47,7 +47,7 @@ _HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
 
 def grant(request: Any) -> Procedure:
     """Serve LeaseGrant."""
-    if request.TTL > TTL_MAX_S:
+    if request.TTL > MAX_TTL_S:
         raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
     ttl_s = max(request.TTL, TTL_MIN_S)
     lease, reply = yield from new_lease(ttl_s * 1_000, request.ID)

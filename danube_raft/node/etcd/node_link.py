@@ -66,12 +66,12 @@ _REPLY_HEADER_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
-PENDING_REQUESTS_MAX = 100_000
+MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not."""
-QUEUE_MAX_BYTES = 128 << 20
+MAX_QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet."""
 REQUEST_OVERHEAD_BYTES = 200
-"""The overhead that each request counts against `QUEUE_MAX_BYTES` in addition to its packed size."""
+"""The overhead that each request counts against `MAX_QUEUE_BYTES` in addition to its packed size."""
 SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
@@ -210,7 +210,7 @@ class NodeLink:
         """Send a request on behalf of `user` and return its ID. `callback` is called with the response."""
         request_id = next(self._request_ids)
         # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
-        if user and (len(self._pending_requests) >= PENDING_REQUESTS_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
+        if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
@@ -305,7 +305,7 @@ class NodeLink:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
         self._watches[request_id] = callback, user
-        if self._queued_bytes >= QUEUE_MAX_BYTES:
+        if self._queued_bytes >= MAX_QUEUE_BYTES:
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
             self._enqueue_watch_request(user, op, request_id, arguments)
@@ -493,7 +493,7 @@ class NodeLink:
             request_id for request_id, (_, deadline, _) in self._pending_requests.items() if deadline < now
         ]:
             self.abandon(request_id)
-        if now >= self._next_keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
+        if now >= self._next_keep_alive_at and self._queued_bytes < MAX_QUEUE_BYTES:
             self._next_keep_alive_at = now + WATCH_KEEP_ALIVE_INTERVAL_S
             for request_id, (_, user) in self._watches.items():
                 keep_alive_op = WatchCreditOp(watch=request_id, credit_bytes=0)

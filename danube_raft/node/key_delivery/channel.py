@@ -42,7 +42,7 @@ from danube_raft.wire.key_delivery import (
 CONNECT_TIMEOUT_S = 3.0
 IO_TIMEOUT_S = 10.0
 """The limit for a whole connection, from the handshake to the last message."""
-REASON_MAX_CHARS = 500
+MAX_REASON_CHARS = 500
 
 ExpectedMessage = TypeVar("ExpectedMessage", bound=DeliveryMessage)
 
@@ -253,4 +253,4 @@ def _is_valid_for_source(names: list[str], ips: list[str], source_ip: str) -> bo
 
 def _make_printable(text: str) -> str:
     """Make text from another node safe for a log line."""
-    return "".join(char if char.isprintable() else "?" for char in text[:REASON_MAX_CHARS])
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_REASON_CHARS])

@@ -25,7 +25,7 @@ _ZMTP_MECHANISM = slice(12, 17)
 """Where a ZeroMQ greeting names its security mechanism (RFC 23)."""
 _ETCD_VERSION_REQUEST = b"GET /version HTTP/1.0\r\n\r\n"
 _ETCD_VERSION_MARKER = b'"etcdserver"'
-RESPONSE_MAX_BYTES = 4_096
+MAX_RESPONSE_BYTES = 4_096
 
 
 class ListenerKind(Enum):
@@ -58,7 +58,7 @@ def is_etcd_running(config: Config, address: str) -> bool:
         with suppress(ConfigInvalid):
             load_own_certificate(context, config, is_listener=False)
     return any(
-        _ETCD_VERSION_MARKER in _fetch(address, _ETCD_VERSION_REQUEST, RESPONSE_MAX_BYTES, tls_context)
+        _ETCD_VERSION_MARKER in _fetch(address, _ETCD_VERSION_REQUEST, MAX_RESPONSE_BYTES, tls_context)
         for tls_context in ((context, None) if config.has_key_delivery else (None, context))
     )
 

@@ -42,7 +42,7 @@ from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMess
 ATTEMPT_INTERVAL_S = 0.5
 POLL_INTERVAL_S = 0.05
 """How often the calling thread checks the results of the other threads."""
-CONNECTIONS_MAX = 64
+MAX_CONNECTIONS = 64
 _TLS_FIRST_BYTE = b"\x16"
 
 
@@ -131,7 +131,7 @@ class _KeyReceiver:
             return
         source_ip = source_ip.removeprefix("::ffff:")
         with self._lock:
-            if len(self._source_by_connection) >= CONNECTIONS_MAX:
+            if len(self._source_by_connection) >= MAX_CONNECTIONS:
                 self._evict_connection()
             self._source_by_connection[connection] = source_ip
         try:

@@ -35,7 +35,7 @@ from danube_raft.kv.users import (
     key_of_user,
     unauthenticated_details,
 )
-from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, LogRateLimiter
+from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
 from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -265,7 +265,7 @@ class Access(Service):
         if not self._is_caught_up():
             return NoLeader(NOT_CAUGHT_UP_MESSAGE)
         self._replica.counters[reason] += 1
-        if len(self._denial_messages) < LINES_PER_WINDOW_MAX:
+        if len(self._denial_messages) < MAX_LINES_PER_WINDOW:
             # Escape the message, because a key may contain line breaks that would forge log lines.
             owner_suffix = f" (key owner {key_owner.key_owner})" if key_owner.key_owner else ""
             self._denial_messages.append(ascii(error.message)[1:-1] + owner_suffix)

@@ -45,7 +45,7 @@ from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import TxnOp
 
 DELETE_PREFIX_OP = "delete_prefix"
-QUEUE_BYPASS_MAX_KEYS = 10
+MAX_QUEUE_BYPASS_KEYS = 10
 """A request that deletes at most this many keys bypasses the queue."""
 CHUNK_SIZE_DIVISOR = 10
 """A chunk has at most `delete_max_keys / CHUNK_SIZE_DIVISOR` keys. Smaller requests are batched up to the same size."""
@@ -154,7 +154,7 @@ class DeleteService(Service):
             request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
-        if key_count <= QUEUE_BYPASS_MAX_KEYS and chunks is None:
+        if key_count <= MAX_QUEUE_BYPASS_KEYS and chunks is None:
             self._write_handlers[request.fields[OP]](request, now)
             return
         delete = LargeDelete(request, key_count, chunks)

@@ -22,7 +22,7 @@ SHRINK_FACTOR = 4
 """The state has shrunk when it is this many times smaller than its peak."""
 MIN_SHRINK_BYTES_FOR_RELEASE = 8 * MIB
 """Memory is released only after the state has shrunk by at least this much."""
-RELEASE_MAX_STATE_BYTES = 128 * MIB
+MAX_RELEASE_STATE_BYTES = 128 * MIB
 """A larger state releases no memory, because the node serves no requests while it copies its hash tables."""
 
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
@@ -63,7 +63,7 @@ class MemoryRelease:
     def is_due(self, machine: Machine, before_bytes: int) -> bool:
         """Whether to call `release`. Call this after each compaction, with the previous size of the history."""
         self._shrink_detector.observe(before_bytes, machine.history.state_bytes)
-        return self._shrink_detector.has_shrunk and machine.state_bytes <= RELEASE_MAX_STATE_BYTES
+        return self._shrink_detector.has_shrunk and machine.state_bytes <= MAX_RELEASE_STATE_BYTES
 
     def release(self, machine: Machine) -> None:
         """Release the memory that `machine` no longer uses."""

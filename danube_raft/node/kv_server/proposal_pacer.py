@@ -12,7 +12,7 @@ class ProposalPacer:
     """
 
     PAUSE_TO_LATENCY_RATIO = 2
-    PAUSE_MAX_MS = 400
+    MAX_PAUSE_MS = 400
 
     def __init__(self) -> None:
         self.ready_at = 0
@@ -32,4 +32,4 @@ class ProposalPacer:
         """Call this in each iteration before reading `ready_at`."""
         if self._is_last_proposal_applied:
             self._is_last_proposal_applied = False
-            self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * (now - self._proposed_at), self.PAUSE_MAX_MS)
+            self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * (now - self._proposed_at), self.MAX_PAUSE_MS)

@@ -34,7 +34,7 @@ from danube_raft.wire.local import (
 from danube_raft.wire.status import ProcessStatus
 
 RESTART_DELAY_MIN_MS = 200
-RESTART_DELAY_MAX_MS = 10_000
+MAX_RESTART_DELAY_MS = 10_000
 """The maximum restart delay. The delay doubles after each failure, and resets once the process was ready this long."""
 WATCHDOG_TIMEOUT_MS = 10_000
 
@@ -107,12 +107,12 @@ class EtcdProcess:
         return restart
 
     def _schedule_restart(self, child: Child, reason: str, now: int) -> None:
-        if self._ready_at and now - self._ready_at > RESTART_DELAY_MAX_MS:
+        if self._ready_at and now - self._ready_at > MAX_RESTART_DELAY_MS:
             self._restart_delay_ms = RESTART_DELAY_MIN_MS
         log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
         self.failure, self.error = reason, child.error
         self._next_start_at, self._ready_at = now + self._restart_delay_ms, 0
-        self._restart_delay_ms = min(2 * self._restart_delay_ms, RESTART_DELAY_MAX_MS)
+        self._restart_delay_ms = min(2 * self._restart_delay_ms, MAX_RESTART_DELAY_MS)
         self._kill_and_close(child)
 
     def _receive(self, child: Child, now: int) -> None:

@@ -3,9 +3,9 @@
 The endpoints respond in every state of the child processes, using their latest reports. No client can block the
 supervisor or exhaust its memory:
 
-- A client must send its request line and headers within `IO_TIMEOUT_S` and `REQUEST_HEAD_MAX_BYTES`, and read the
+- A client must send its request line and headers within `IO_TIMEOUT_S` and `MAX_REQUEST_HEAD_BYTES`, and read the
   response within `IO_TIMEOUT_S`. The server reads no request body and closes the connection after each response.
-- At most `CONNECTIONS_MAX` connections are served at a time; `socketserver` has no such limit. A new connection evicts
+- At most `MAX_CONNECTIONS` connections are served at a time; `socketserver` has no such limit. A new connection evicts
   the oldest connection whose request has not arrived, so idle connections cannot lock out probes.
 - Only GET and HEAD on the three paths are supported.
 - Remote hosts see only the status. Reasons and metrics reveal hostnames and load, so they require `health_open`.
@@ -37,8 +37,8 @@ from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 
 IO_TIMEOUT_S = 2.0
-REQUEST_HEAD_MAX_BYTES = 8_192
-CONNECTIONS_MAX = 8
+MAX_REQUEST_HEAD_BYTES = 8_192
+MAX_CONNECTIONS = 8
 CONNECTION_SLOT_WAIT_S = 0.5
 """How long to wait for an evicted connection to release its slot."""
 ACCEPT_RETRY_S = 0.1
@@ -48,12 +48,12 @@ class HealthPort(ThreadingMixIn, TCPServer):
     """The HTTP server. It listens from construction, with one accept thread and one thread per connection."""
 
     daemon_threads = True
-    request_queue_size = 2 * CONNECTIONS_MAX
+    request_queue_size = 2 * MAX_CONNECTIONS
 
     def __init__(self, config: Config, view: NodeView) -> None:
         """Raises PortInUse."""
         self.view = view
-        self._connection_slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
+        self._connection_slots = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._idle_connections: OrderedDict[socket.socket, None] = OrderedDict()
         """Connections whose requests have not arrived, oldest first. Several threads modify it, always atomically."""
         self._closing = threading.Event()
@@ -151,12 +151,12 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def _read_request_head(self) -> bytes:
         deadline = time.monotonic() + IO_TIMEOUT_S
         request_head = b""
-        while b"\r\n\r\n" not in request_head and len(request_head) < REQUEST_HEAD_MAX_BYTES:
+        while b"\r\n\r\n" not in request_head and len(request_head) < MAX_REQUEST_HEAD_BYTES:
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
                 raise TimeoutError("the request did not arrive in time")
             self.connection.settimeout(remaining_s)
-            chunk = self.connection.recv(REQUEST_HEAD_MAX_BYTES - len(request_head))
+            chunk = self.connection.recv(MAX_REQUEST_HEAD_BYTES - len(request_head))
             if not chunk:
                 break
             request_head += chunk

@@ -4,10 +4,10 @@
   removed from the cluster. Until it has served once, it also exits if a port is in use or a process cannot be started,
   so that the user sees the error.
 - Other failures cause a restart. The first restart is immediate; later restarts back off exponentially from
-  `RESTART_DELAY_MS` to `RESTART_DELAY_MAX_MS`.
+  `RESTART_DELAY_MS` to `MAX_RESTART_DELAY_MS`.
 - A stable boot resets the failure count. A boot is stable if it was ready for `STABLE_UPTIME_MS`, or ran for
   `UNREADY_FAILURE_COUNT_RESET_MS` without becoming ready, as happens during quorum loss.
-- More than `STARTUP_FAILURES_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are
+- More than `MAX_STARTUP_FAILURES` consecutive failures before becoming ready, or more than `MAX_FAILURES` in total, are
   a crash loop, and the node exits. The second limit is higher because a node that serves between failures is still
   useful.
 - An I/O error gets one restart, which verifies the whole log. If the disk fails again within `disk_stable_ms`, the node
@@ -31,26 +31,26 @@ from danube_raft.config import Config
 from danube_raft.storage.disk_space import Ballast, free_bytes
 
 RESTART_DELAY_MS = 50
-RESTART_DELAY_MAX_MS = 5_000
+MAX_RESTART_DELAY_MS = 5_000
 STABLE_UPTIME_MS = 60_000
 """A boot that was ready for longer than this resets the failure count."""
 UNREADY_FAILURE_COUNT_RESET_MS = 3_600_000
 """A boot that ran for longer than this without becoming ready also resets the failure count."""
-STARTUP_FAILURES_MAX = 10
+MAX_STARTUP_FAILURES = 10
 """Boots that fail immediately reach this limit within 20 s, most of which is backoff."""
-FAILURES_MAX = 50
+MAX_FAILURES = 50
 """The backoff delays up to this limit total four minutes."""
 
 SPACE_AVAILABLE_REASON = "disk space is available again"
 """The reason for restarting a read-only node that can accept writes again."""
 DISK_FULL_AGAIN_WINDOW_MS = 60_000
 READ_ONLY_BACKOFF_INITIAL_MS = 1_000
-READ_ONLY_BACKOFF_MAX_MS = 300_000
+MAX_READ_ONLY_BACKOFF_MS = 300_000
 NO_SPACE_RETRY_MS = 5_000
 """The delay between starts while the disk is too full even for a read-only node."""
 
 OUT_OF_MEMORY_DELAY_STEP_MS = 5_000
-OUT_OF_MEMORY_DELAY_MAX_MS = 30_000
+MAX_OUT_OF_MEMORY_DELAY_MS = 30_000
 
 _PERMANENT_ERRORS = (errors.Corrupt, errors.NewerFormat, errors.ConfigInvalid, errors.RemovedFromCluster)
 
@@ -91,7 +91,7 @@ class FullDisk:
     The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
     single file may need more than is free. If the disk is full again within `DISK_FULL_AGAIN_WINDOW_MS`, the node
     therefore stays read-only regardless of the reported space: for `READ_ONLY_BACKOFF_INITIAL_MS` at first, doubling
-    each time up to `READ_ONLY_BACKOFF_MAX_MS`.
+    each time up to `MAX_READ_ONLY_BACKOFF_MS`.
     """
 
     def __init__(self, config: Config, data_dir: Path) -> None:
@@ -118,7 +118,7 @@ class FullDisk:
             self._read_only_ended_at is not None and now - self._read_only_ended_at < DISK_FULL_AGAIN_WINDOW_MS
         )
         self._min_read_only_ms = (
-            min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), READ_ONLY_BACKOFF_MAX_MS)
+            min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), MAX_READ_ONLY_BACKOFF_MS)
             if is_full_again
             else 0
         )
@@ -173,17 +173,17 @@ class RestartPolicy:
             self.failures = self._startup_failure_count = self._out_of_memory_delay_ms = 0
         if isinstance(error, errors.OutOfMemory):
             delay_ms = self._out_of_memory_delay_ms
-            self._out_of_memory_delay_ms = min(delay_ms + OUT_OF_MEMORY_DELAY_STEP_MS, OUT_OF_MEMORY_DELAY_MAX_MS)
+            self._out_of_memory_delay_ms = min(delay_ms + OUT_OF_MEMORY_DELAY_STEP_MS, MAX_OUT_OF_MEMORY_DELAY_MS)
             return delay_ms
         self.failures += 1
         self._startup_failure_count = 0 if outcome.ready_at else self._startup_failure_count + 1
         self._check_crash_loop(outcome.reason)
-        return 0 if self.failures == 1 else min(RESTART_DELAY_MS << (self.failures - 2), RESTART_DELAY_MAX_MS)
+        return 0 if self.failures == 1 else min(RESTART_DELAY_MS << (self.failures - 2), MAX_RESTART_DELAY_MS)
 
     def _check_crash_loop(self, reason: str) -> None:
-        if self._startup_failure_count > STARTUP_FAILURES_MAX:
+        if self._startup_failure_count > MAX_STARTUP_FAILURES:
             detail = f"{self._startup_failure_count} times in a row before becoming ready"
-        elif self.failures > FAILURES_MAX:
+        elif self.failures > MAX_FAILURES:
             detail = f"{self.failures} times in a row without staying ready for {STABLE_UPTIME_MS // 1_000} s"
         else:
             return

@@ -182,7 +182,7 @@ class SlicedJob:
 
 POLL_INTERVAL_MS = 100
 NICENESS = 10
-PIPE_MESSAGE_MAX_BYTES = 2048
+MAX_PIPE_MESSAGE_BYTES = 2048
 """The maximum size of a message between parent and child. It fits in the pipe buffer, so writing never blocks."""
 
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGPIPE)
@@ -252,7 +252,7 @@ class ForkedJob:
         assert self._from_child_fd is not None, "a running job has a pipe from its child"
         data = b""
         with suppress(BlockingIOError):
-            data = os.read(self._from_child_fd, PIPE_MESSAGE_MAX_BYTES)
+            data = os.read(self._from_child_fd, MAX_PIPE_MESSAGE_BYTES)
         self._close_pipes()
         self.pid = 0
         exit_code = os.waitstatus_to_exitcode(status)
@@ -296,7 +296,7 @@ def _child_main(
         finally:
             error = sys.exception()
             if error is not None:
-                os.write(write_fd, _describe_error(error).encode(errors="replace")[:PIPE_MESSAGE_MAX_BYTES])
+                os.write(write_fd, _describe_error(error).encode(errors="replace")[:MAX_PIPE_MESSAGE_BYTES])
     finally:
         os._exit(exit_code)
 
@@ -304,7 +304,7 @@ def _child_main(
 def _run_steps(job_function: Callable[[SnapshotEncoder], JobSteps], parent_pid: int, read_fd: int) -> bytes:
     steps = job_function(encode)
     next(steps)
-    data = os.read(read_fd, PIPE_MESSAGE_MAX_BYTES)
+    data = os.read(read_fd, MAX_PIPE_MESSAGE_BYTES)
     try:
         # An empty read means that the parent has died.
         while data and os.getppid() == parent_pid:

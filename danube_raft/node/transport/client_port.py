@@ -50,9 +50,9 @@ from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _SEND_MORE_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE_FD_OPTION = int(zmq.SRCFD)
-FRAMES_PER_CLIENT_MESSAGE_MAX = 4
+MAX_FRAMES_PER_CLIENT_MESSAGE = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
-RECEIVE_QUEUE_MAX = 16
+MAX_RECEIVE_QUEUE = 16
 """The receive queue length per connection, in messages of up to `client_frame_max_bytes`. More wait at the client."""
 KEEPALIVE_TIMEOUT_MS = 60_000
 """The port closes a connection when the client's host has been unreachable for this long, or the client has read
@@ -180,7 +180,7 @@ class ClientPort:
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
         self.socket.setsockopt(zmq.BACKLOG, 1024)
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
-        self.socket.rcvhwm = RECEIVE_QUEUE_MAX
+        self.socket.rcvhwm = MAX_RECEIVE_QUEUE
         self.socket.sndhwm = config.client_queue_max_messages
         self._config = config
         self._tcp_endpoint = ""
@@ -198,7 +198,7 @@ class ClientPort:
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
-        received_frames = read_frames(self.socket, FRAMES_PER_CLIENT_MESSAGE_MAX, has_cluster_key=self._has_cluster_key)
+        received_frames = read_frames(self.socket, MAX_FRAMES_PER_CLIENT_MESSAGE, has_cluster_key=self._has_cluster_key)
         if received_frames is None:
             self._queue_drained_at = monotonic_ms()
             return None

@@ -32,12 +32,12 @@ from danube_raft.node.handler import SUPERVISOR, Handler
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
 
-POLL_TIMEOUT_MAX_MS = 60_000
+MAX_POLL_TIMEOUT_MS = 60_000
 PAUSE_THRESHOLD_MS = 1_000
 """If an iteration starts more than this late, the process is considered to have been paused."""
 BACKLOG_WAIT_MS = 10
 """After a pause, ZeroMQ's threads deliver what has queued up within this time."""
-BACKLOG_DRAIN_MAX_MS = 50
+MAX_BACKLOG_DRAIN_MS = 50
 """Maximum time to receive after a pause. A leader's timers must not wait longer: it has heartbeats to send."""
 # CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -150,7 +150,7 @@ class Loop:
                 # The handler ran a long operation, during which it may have used sockets.
                 self._edges_to_recheck.update(self._sockets)
                 self._resume_if_paused(poll_started_at - now)
-            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), POLL_TIMEOUT_MAX_MS)
+            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), MAX_POLL_TIMEOUT_MS)
             ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
             previous_now, now = now, self._clock()
             was_process_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
@@ -206,8 +206,8 @@ class Loop:
         self._muted_edge = muted_edge
 
     def _drain_backlog(self, poller: select.epoll) -> None:
-        """After a pause, receive until no more messages arrive or `BACKLOG_DRAIN_MAX_MS` has elapsed."""
-        deadline = self._clock() + BACKLOG_DRAIN_MAX_MS
+        """After a pause, receive until no more messages arrive or `MAX_BACKLOG_DRAIN_MS` has elapsed."""
+        deadline = self._clock() + MAX_BACKLOG_DRAIN_MS
         while not self._stopping and (ready_edges := self._wait_for_ready_edges(poller, BACKLOG_WAIT_MS)):
             now = self._clock()
             self._drain(ready_edges, now)

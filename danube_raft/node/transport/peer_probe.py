@@ -20,14 +20,14 @@ from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, close_context, open_context
-from danube_raft.node.transport.peers import FRAMES_PER_PEER_MESSAGE_MAX, configure_reconnect, unpack_peer_message
+from danube_raft.node.transport.peers import MAX_FRAMES_PER_PEER_MESSAGE, configure_reconnect, unpack_peer_message
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-QUEUED_PROBES_MAX = 2
+MAX_QUEUED_PROBES = 2
 """The number of probes per address that may wait for a connection. More would only arrive late."""
-CONNECTED_ADDRESSES_MAX = 32
+MAX_CONNECTED_ADDRESSES = 32
 _ROUTING_ID_SEPARATOR = b"+"
 
 _connection_id_counter = itertools.count()
@@ -36,7 +36,7 @@ _connection_id_counter = itertools.count()
 class ProbeSocket:
     """A ROUTER that connects on demand to each probed address and receives the replies.
 
-    It keeps connections to the last `CONNECTED_ADDRESSES_MAX` addresses. Each connection has a unique number, because
+    It keeps connections to the last `MAX_CONNECTED_ADDRESSES` addresses. Each connection has a unique number, because
     an address may lead to a different node next time. Name resolution results arrive on the same socket.
     """
 
@@ -52,7 +52,7 @@ class ProbeSocket:
         self._cluster_keys = cluster_keys
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
-        self.socket.sndhwm = QUEUED_PROBES_MAX
+        self.socket.sndhwm = MAX_QUEUED_PROBES
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
         configure_reconnect(self.socket)
@@ -64,7 +64,7 @@ class ProbeSocket:
 
     def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
-        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX)
+        received_frames = read_frames(self.socket, MAX_FRAMES_PER_PEER_MESSAGE)
         if received_frames is None:
             return None
         frames, public_key, last_frame = received_frames
@@ -88,7 +88,7 @@ class ProbeSocket:
             if is_ip_address(address):
                 self._send_probe(address, address, frame)
             elif address in self._probes_awaiting_dns:
-                self._probes_awaiting_dns[address] = [*self._probes_awaiting_dns[address], frame][-QUEUED_PROBES_MAX:]
+                self._probes_awaiting_dns[address] = [*self._probes_awaiting_dns[address], frame][-MAX_QUEUED_PROBES:]
             else:
                 try:
                     resolve_in_background(self._context, address, self.socket)
@@ -117,7 +117,7 @@ class ProbeSocket:
             return routing_ids
         if previous_ip_address:
             self._disconnect(address)
-        elif len(self._connections) >= CONNECTED_ADDRESSES_MAX:
+        elif len(self._connections) >= MAX_CONNECTED_ADDRESSES:
             self._disconnect(next(iter(self._connections)))
         self.socket.ipv6 = ip_address.startswith("[")
         routing_ids = []

@@ -46,12 +46,12 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-SEND_QUEUE_MAX_MESSAGES = 96
+MAX_SEND_QUEUE_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
-RECEIVE_QUEUE_MAX = 64
+MAX_RECEIVE_QUEUE = 64
 """The receive queue length per connection. Further messages wait at the sender."""
 RECONNECT_INTERVAL_MS = 20
-RECONNECT_MAX_MS = 500
+MAX_RECONNECT_MS = 500
 CONNECT_TIMEOUT_MS = 2_000
 """If a host does not react for this long, the connection counts as refused."""
 LINK_TIMEOUT_MS = 5_000
@@ -82,7 +82,7 @@ class _Dealer:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
         self.socket.affinity = 1 << io_thread
         self.socket.linger = 0
-        self.socket.sndhwm = SEND_QUEUE_MAX_MESSAGES
+        self.socket.sndhwm = MAX_SEND_QUEUE_MESSAGES
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
         self.socket.setsockopt(zmq.IMMEDIATE, 1)
         configure_reconnect(self.socket)
@@ -108,7 +108,7 @@ class _Dealer:
 def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
     """Configure the socket to reconnect with exponential backoff and to detect a vanished host."""
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
-    socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
     socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
     enable_keepalive(socket, LINK_TIMEOUT_MS)
 
@@ -170,7 +170,7 @@ class PeerLinks:
     - The handler receives `LinkDown` when a connection is lost or refused, and again after every failed attempt. A
       message that the peer sent earlier may still arrive after the first `LinkDown`. One socket receives the events of
       all links, so the loop has only one to poll.
-    - The delay between connection attempts grows up to `RECONNECT_MAX_MS`. TCP drops a connection whose peer has been
+    - The delay between connection attempts grows up to `MAX_RECONNECT_MS`. TCP drops a connection whose peer has been
       unreachable for `LINK_TIMEOUT_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
     """
 
@@ -281,7 +281,7 @@ class PeerLinks:
         if link_down_events:
             if dns_failure := describe_dns_failures([address]):
                 self._log_failure_once(address, f"{dns_failure}. Retrying.")
-            self._resolve(address, RECONNECT_MAX_MS)
+            self._resolve(address, MAX_RECONNECT_MS)
         return link_down_events
 
     def _log_failure_once(self, address: str, reason: str) -> None:
@@ -300,7 +300,7 @@ class PeerLinks:
         return min(range(1, 1 + PEER_IO_THREAD_COUNT), key=lambda io_thread: link_counts[io_thread])
 
 
-FRAMES_PER_PEER_MESSAGE_MAX = 3
+MAX_FRAMES_PER_PEER_MESSAGE = 3
 REBIND_AFTER_PAUSE_MS = 3_500
 """After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
 KEEPALIVE_TIMEOUT_MS = 10_000
@@ -325,7 +325,7 @@ class PeerPort:
         require_authentication(self.socket, keys, PEER_PORT_LABEL)
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
-        self.socket.rcvhwm = RECEIVE_QUEUE_MAX
+        self.socket.rcvhwm = MAX_RECEIVE_QUEUE
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
@@ -333,7 +333,7 @@ class PeerPort:
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
-        received_frames = read_frames(self.socket, FRAMES_PER_PEER_MESSAGE_MAX, has_cluster_key=self._has_cluster_key)
+        received_frames = read_frames(self.socket, MAX_FRAMES_PER_PEER_MESSAGE, has_cluster_key=self._has_cluster_key)
         return unpack_peer_message(received_frames, 1, self._counters)
 
     def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:
@@ -430,7 +430,7 @@ class SeedLink:
             # If no resolver thread can be started, the next request retries.
             with suppress(RuntimeError):
                 resolve_in_background(
-                    self._context, self._address, self._resolver_socket, RECONNECT_MAX_MS / 1000, preferred_address
+                    self._context, self._address, self._resolver_socket, MAX_RECONNECT_MS / 1000, preferred_address
                 )
                 self._is_resolving = True
         return send_failures

@@ -256,7 +256,7 @@ def test_interrupted_restore_resumes_from_checkpoint(run, other_node, monkeypatc
     def fail(_):
         raise NoLeader("no leader")
 
-    monkeypatch.setattr("danube_raft.client.core.pipeline.BATCH_ITEMS_MAX", 128)
+    monkeypatch.setattr("danube_raft.client.core.pipeline.MAX_BATCH_ITEMS", 128)
 
     with monkeypatch.context() as patch:
         patch.setattr(procedure, "write_plan", lambda scope, plan, result, _: write(scope, plan, result, fail))

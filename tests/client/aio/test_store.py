@@ -16,7 +16,7 @@ from danube_raft.wire import client as wire
 
 DEAD_ENDPOINT = "127.0.0.1:1"
 LIMIT_S = 10.0
-WRITES_MAX = 256
+MAX_WRITES = 256
 
 
 async def until(node, condition):
@@ -42,7 +42,7 @@ def short_attempt_timeout():
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
     """The fake node is too slow to serve a full window before the first retry."""
-    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", WRITES_MAX)
+    monkeypatch.setattr(async_pool, "MAX_WRITE_PERMITS", MAX_WRITES)
 
 
 def has_no_request_state(store):
@@ -77,7 +77,7 @@ async def test_concurrent_puts_share_connection_and_frames(node):
         assert has_no_request_state(store)
     puts = node.requests_for("put")
     assert sorted(put[wire.SERIAL] for put in puts) == list(range(1, 1_001))
-    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in puts) < WRITES_MAX
+    assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in puts) < MAX_WRITES
     assert len(node.connections) == 1
     assert len(node.bodies) < 100
 
@@ -86,25 +86,25 @@ async def test_concurrent_puts_share_connection_and_frames(node):
 async def test_batched_request_frames_stay_within_size_limit(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
-    assert max(node.bodies) <= multiplexer.FRAME_BYTES_MAX
+    assert max(node.bodies) <= multiplexer.MAX_FRAME_BYTES
     assert len(node.bodies) == 4, "two puts fit into one frame"
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 async def test_writes_in_flight_are_limited(node):
     async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:
-        node.script += [HOLD] * WRITES_MAX
-        puts = [asyncio.create_task(store.put(f"/k/{number}", 1)) for number in range(WRITES_MAX + 50)]
-        await until(node, lambda: len(node.requests_for("put")) == WRITES_MAX)
+        node.script += [HOLD] * MAX_WRITES
+        puts = [asyncio.create_task(store.put(f"/k/{number}", 1)) for number in range(MAX_WRITES + 50)]
+        await until(node, lambda: len(node.requests_for("put")) == MAX_WRITES)
         assert await store.get("/k/0") is not None, "reads have separate permits"
-        assert len(node.requests_for("put")) == WRITES_MAX
+        assert len(node.requests_for("put")) == MAX_WRITES
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts)
-    assert len(node.requests_for("put")) == WRITES_MAX + 50
+    assert len(node.requests_for("put")) == MAX_WRITES + 50
 
 
 async def test_wait_for_write_permit_counts_toward_request_deadline(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
+    monkeypatch.setattr(async_pool, "MAX_WRITE_PERMITS", 1)
     node.script += [DROP] * 99
     async with AsyncMetadataStore(node.endpoint, timeout_ms=800) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -121,7 +121,7 @@ async def test_wait_for_write_permit_counts_toward_request_deadline(node, monkey
 
 
 async def test_queued_request_deducts_queue_time_from_timeout_sent_to_node(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
+    monkeypatch.setattr(async_pool, "MAX_WRITE_PERMITS", 1)
     node.script.append(HOLD)
     async with AsyncMetadataStore(node.endpoint, timeout_ms=20_000) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -183,7 +183,7 @@ async def test_request_cancelled_before_send_is_never_sent(node):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 async def test_cancelled_permit_waiter_does_not_block_others(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 1)
+    monkeypatch.setattr(async_pool, "MAX_WRITE_PERMITS", 1)
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
         first = asyncio.create_task(store.put("/a", 1))
@@ -480,7 +480,7 @@ async def test_sent_write_raises_uncertain_if_retry_cannot_open_socket(node, mon
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 async def test_large_writes_take_more_semaphore_permits_and_are_sent_in_order(node, monkeypatch):
-    monkeypatch.setattr(async_pool, "WRITE_PERMITS_MAX", 2 * async_pool.PERMITS_PER_WRITE_MAX + 1)
+    monkeypatch.setattr(async_pool, "MAX_WRITE_PERMITS", 2 * async_pool.MAX_PERMITS_PER_WRITE + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
         node.script += [HOLD] * 2
         values = [*[bytes(100_000)] * 3, b"small"]
@@ -492,7 +492,7 @@ async def test_large_writes_take_more_semaphore_permits_and_are_sent_in_order(no
         assert (await puts[3]).version == 3
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts[:2])
-        assert store._pool._write_permits._available_count == async_pool.WRITE_PERMITS_MAX
+        assert store._pool._write_permits._available_count == async_pool.MAX_WRITE_PERMITS
 
 
 async def test_task_cancelled_after_permit_grant_releases_permit():

@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, BACKOFF_MIN_MS, TIMEOUT_MS, Attempt, Call
-from danube_raft.client.core.endpoints import RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MIN_MS, Endpoints
+from danube_raft.client.core.endpoints import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, feature_gate
@@ -375,7 +375,7 @@ def test_down_endpoint_is_probed_by_one_request_with_backoff():
         backoffs.append(endpoints.retry_at - now)
         now = endpoints.retry_at
         assert endpoints.next_available_index(0, now) == 0
-    assert backoffs == [RETRY_BACKOFF_MIN_MS, 40, 80, 160, RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MAX_MS]
+    assert backoffs == [RETRY_BACKOFF_MIN_MS, 40, 80, 160, MAX_RETRY_BACKOFF_MS, MAX_RETRY_BACKOFF_MS]
     endpoints.mark_up(0)
     assert [endpoints.next_available_index(0, now) for _ in range(3)] == [0, 0, 0]
 

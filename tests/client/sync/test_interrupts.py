@@ -34,7 +34,7 @@ def interrupts(request):
 
 @pytest.fixture(autouse=True)
 def scarce_permits(short_attempt_timeout, monkeypatch):
-    monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
+    monkeypatch.setattr(pool, "MAX_CHANNELS", 1)
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
     monkeypatch.setattr(endpoints, "RETRY_BACKOFF_MIN_MS", 0)
@@ -356,7 +356,7 @@ def test_lock_stays_held_after_lookup_of_its_exit_method(real_client, inline_fin
 @pytest.fixture
 def shared_client(node, monkeypatch):
     monkeypatch.setattr(pool, "SHARED_CHANNEL_CONCURRENCY_MIN", 1)
-    monkeypatch.setattr(pool, "CHANNELS_MAX", 4)
+    monkeypatch.setattr(pool, "MAX_CHANNELS", 4)
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 4)
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
         yield store

@@ -141,7 +141,7 @@ def restore_handler():
 def test_random_operations_interrupted_by_signals_match_reference_model(
     danube_node, monkeypatch, restore_handler, seed
 ):
-    monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
+    monkeypatch.setattr(pool, "MAX_CHANNELS", 1)
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as observer:
         first_revision = observer.put("/start", 0).revision + 1

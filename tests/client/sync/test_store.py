@@ -356,7 +356,7 @@ def test_status_queries_given_endpoint(node, open_store):
 
 
 def test_thread_without_free_channel_raises_overloaded(node, monkeypatch, threads):
-    monkeypatch.setattr("danube_raft.client.sync.pool.CHANNELS_MAX", 1)
+    monkeypatch.setattr("danube_raft.client.sync.pool.MAX_CHANNELS", 1)
     node.script += [DROP] * 30
     with MetadataStore(node.endpoint, timeout_ms=1_500) as store:
         first = threads.submit(store.get, "/a")

@@ -8,7 +8,7 @@ from seeds import series
 
 from danube_raft.kv import limits
 from danube_raft.node.consensus import discovery
-from danube_raft.node.consensus.etcd_member_requests import RESERVATIONS_MAX, WAITING_FOR_CATCH_UP_MESSAGE
+from danube_raft.node.consensus.etcd_member_requests import MAX_RESERVATIONS, WAITING_FOR_CATCH_UP_MESSAGE
 from danube_raft.node.consensus.etcd_members import list_members
 from danube_raft.wire.cluster_operations import (
     INVALID_MEMBER_URLS,
@@ -93,8 +93,8 @@ def test_add_rejects_bad_urls_and_enforces_limits():
         assert cluster.change("add", NEW_ID, (url,)) == INVALID_MEMBER_URLS
     assert cluster.change("add", NEW_ID, ("http://HOST1:2380",)) == "another member has the address host1:2380"
     assert [add(cluster, host, host, learner=True) for host in (2, 3)] == ["", TOO_MANY_LEARNERS]
-    outcomes = [add(cluster, host, host) for host in range(3, 3 + RESERVATIONS_MAX)]
-    assert outcomes == [""] * (RESERVATIONS_MAX - 1) + [TOO_MANY_RESERVATIONS]
+    outcomes = [add(cluster, host, host) for host in range(3, 3 + MAX_RESERVATIONS)]
+    assert outcomes == [""] * (MAX_RESERVATIONS - 1) + [TOO_MANY_RESERVATIONS]
     assert cluster.configuration.voters == (1,)
 
 

@@ -8,8 +8,8 @@ from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsens
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.discovery import JOIN_INTERVAL_MS
-from danube_raft.node.consensus.member_changes import CATCH_UP_CHECK_INTERVAL_MS, JOINING_NODES_MAX
-from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS
+from danube_raft.node.consensus.member_changes import CATCH_UP_CHECK_INTERVAL_MS, MAX_JOINING_NODES
+from danube_raft.node.consensus.prober import MAX_REPLY_AGE_MS
 from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
@@ -83,7 +83,7 @@ def test_member_add_still_returns_node_id_after_new_node_stops_responding():
     info = peer.NodeInfo(4, 0, new_member.raft_addr, new_member.client_addr, ("a:1",), False, 0, 1)
     node.receive(PROBES, FromPeer((new_member.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
-    node.advance_as_leader(REPLY_MAX_AGE_MS + 1, match=2)
+    node.advance_as_leader(MAX_REPLY_AGE_MS + 1, match=2)
     assert add() == 4
 
 
@@ -137,11 +137,11 @@ def test_membership_request_in_other_release_format_gets_error_response():
 def test_leader_caps_number_of_nodes_joining_at_once():
     node = SteppedConsensus()
     node.win_election()
-    for sender in range(10, 10 + 2 * JOINING_NODES_MAX):
+    for sender in range(10, 10 + 2 * MAX_JOINING_NODES):
         node.receive_from_peer(sender, peer.Join(VOTER, f"new:{sender}", f"new:{sender + 100}", ()))
     node.tick()
     *_, links = node.pop_sent(SetPeers)
-    assert len(links.addresses) == 2 + JOINING_NODES_MAX
+    assert len(links.addresses) == 2 + MAX_JOINING_NODES
 
 
 @pytest.mark.parametrize(("level", "should_join"), [(1, False), (2, True)])

@@ -14,7 +14,7 @@ from danube_raft.wire.credentials import encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted
 
 FAULTY_STEPS = 600
-HEALING_STEPS_MAX = 20_000
+MAX_HEALING_STEPS = 20_000
 
 
 class ModelNode:
@@ -113,7 +113,7 @@ class Model:
             assert len(self.distinct_keys) <= 1, "two nodes hold different keys"
 
     def run_until_all_have_key(self):
-        for _ in range(HEALING_STEPS_MAX):
+        for _ in range(MAX_HEALING_STEPS):
             if all(node.saved_keys for node in self.nodes.values()):
                 return
             self.run(1)

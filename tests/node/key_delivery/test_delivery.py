@@ -286,7 +286,7 @@ def test_stalled_and_garbage_connections_do_not_block_a_delivery(tmp_path, certi
         stalled_listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         stalled_address = f"127.0.0.1:{stalled_listener.getsockname()[1]}"
         address, keys = stack.enter_context(waiting_node(tmp_path, certificates["good"], (stalled_address,)))
-        for _ in range(4 * receiver.CONNECTIONS_MAX):
+        for _ in range(4 * receiver.MAX_CONNECTIONS):
             data = generator.choice((b"", b"\x16", b"\x16\x03\x01" + generator.randbytes(99), generator.randbytes(99)))
             stack.enter_context(connect(address)).sendall(data)
         stack.enter_context(sending_node(certificates["good"], stalled_address, address))

@@ -22,7 +22,7 @@ from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.permissions import PathSet
-from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
+from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, permissions
 from danube_raft.wire.client import needs_deduplication_serial, operation_kind, unpack_replies
@@ -324,11 +324,11 @@ def test_denials_are_counted_and_logged_at_limited_rate(node, caplog):
     assert node.counters["permission_denied"] == 100
     assert node.counters["unauthenticated"] == 1
     lines = [record.getMessage() for record in caplog.records]
-    assert len(lines) == LINES_PER_WINDOW_MAX + 2
+    assert len(lines) == MAX_LINES_PER_WINDOW + 2
     assert (
         lines[0] == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
     )
-    assert lines[LINES_PER_WINDOW_MAX] == f"denied access for {100 - LINES_PER_WINDOW_MAX} more requests"
+    assert lines[MAX_LINES_PER_WINDOW] == f"denied access for {100 - MAX_LINES_PER_WINDOW} more requests"
     assert "canary" not in caplog.text
 
 

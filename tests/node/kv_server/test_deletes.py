@@ -13,7 +13,7 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
-from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, QUEUE_BYPASS_MAX_KEYS, DeleteChunks
+from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, MAX_QUEUE_BYPASS_KEYS, DeleteChunks
 from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
@@ -198,7 +198,7 @@ def test_timed_out_delete_reports_deleted_key_count(node):
     assert reply[2] == Uncertain.code
     assert reply[7].startswith(f"the delete was interrupted after at least {reply[8]} keys because the deadline passed")
     assert 0 < reply[8] <= KEY_COUNT - remaining_keys < KEY_COUNT
-    node.advance(ProposalPacer.PAUSE_MAX_MS)
+    node.advance(ProposalPacer.MAX_PAUSE_MS)
     assert node.call("delete_prefix", "/many/")[::2] == (0, remaining_keys)
 
 
@@ -294,7 +294,7 @@ def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/late/{number:03}", b"")[0] == 0
     first = leader.send("delete_prefix", "/late/", client_id=7, serial=1)
-    while len(leader.machine.history.records) > KEY_COUNT + 2 * QUEUE_BYPASS_MAX_KEYS:
+    while len(leader.machine.history.records) > KEY_COUNT + 2 * MAX_QUEUE_BYPASS_KEYS:
         cluster.step()
     lagging_node.kv.receive(
         CLIENTS,

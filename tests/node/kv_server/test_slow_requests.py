@@ -9,7 +9,7 @@ from stepped_kv import SteppedKv, put
 from stepped_node import SteppedNode
 
 from danube_raft.config import Config
-from danube_raft.log_rate_limiter import LINES_PER_WINDOW_MAX, RATE_LIMIT_WINDOW_MS
+from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
@@ -122,15 +122,15 @@ def test_slow_session_read_is_logged_as_waiting_for_revision(log_lines):
 
 def test_slow_requests_over_log_rate_limit_are_summarized_in_one_line(log_lines):
     node = serving_node()
-    for number in range(LINES_PER_WINDOW_MAX + 40):
+    for number in range(MAX_LINES_PER_WINDOW + 40):
         node.send("put", f"/k{number}", b"v")
     pause_process(node, LOG, 1_500)
-    assert len(log_lines) == LINES_PER_WINDOW_MAX
-    assert node.kv.report(node.now)["slow_requests"] == LINES_PER_WINDOW_MAX + 40
+    assert len(log_lines) == MAX_LINES_PER_WINDOW
+    assert node.kv.report(node.now)["slow_requests"] == MAX_LINES_PER_WINDOW + 40
     node.advance(RATE_LIMIT_WINDOW_MS)
-    assert log_lines[LINES_PER_WINDOW_MAX:] == ["slow request: 40 more were not logged"]
+    assert log_lines[MAX_LINES_PER_WINDOW:] == ["slow request: 40 more were not logged"]
     node.advance(10 * RATE_LIMIT_WINDOW_MS)
-    assert len(log_lines) == LINES_PER_WINDOW_MAX + 1
+    assert len(log_lines) == MAX_LINES_PER_WINDOW + 1
 
 
 def test_write_with_rejected_proposal_is_logged_as_waiting_for_leader(log_lines):

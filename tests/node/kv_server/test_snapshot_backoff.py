@@ -16,8 +16,8 @@ from danube_raft.node.kv_server.snapshot_scheduler import (
 )
 from danube_raft.wire import local
 
-BACKOFF_MAX_MS = 30_000
-CONFIG = replace(Config(), snapshot_log_bytes=1_000, snapshot_backoff_max_ms=BACKOFF_MAX_MS, snapshot_max_ms=30_000)
+MAX_BACKOFF_MS = 30_000
+CONFIG = replace(Config(), snapshot_log_bytes=1_000, snapshot_backoff_max_ms=MAX_BACKOFF_MS, snapshot_max_ms=30_000)
 FIRST_BACKOFF_MS = max(BACKOFF_FACTOR * ESTIMATED_BASE_DURATION_MS, BACKOFF_MIN_MS)
 """The backoff after the start of a node with hardly any state."""
 
@@ -51,7 +51,7 @@ def advance_until_due(node):
 
 @pytest.mark.parametrize(
     ("duration_ms", "expected_backoff_ms"),
-    [(20, BACKOFF_MIN_MS), (3_000, 3_000 * BACKOFF_FACTOR), (20_000, BACKOFF_MAX_MS)],
+    [(20, BACKOFF_MIN_MS), (3_000, 3_000 * BACKOFF_FACTOR), (20_000, MAX_BACKOFF_MS)],
     ids=["small", "medium", "large"],
 )
 def test_backoff_is_proportional_to_last_snapshot_duration(node, duration_ms, expected_backoff_ms):
@@ -71,7 +71,7 @@ def test_first_backoff_is_estimated_from_state_size(node):
 
 
 def test_initial_snapshot_backoff_is_capped_at_maximum_for_large_state():
-    assert backoff_ms(estimate_duration_ms(1 << 30), BACKOFF_MAX_MS) == BACKOFF_MAX_MS
+    assert backoff_ms(estimate_duration_ms(1 << 30), MAX_BACKOFF_MS) == MAX_BACKOFF_MS
 
 
 def test_backoff_grows_after_slower_snapshot(node):
@@ -106,7 +106,7 @@ def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
     failed_at = node.now
     node.receive_from_consensus(local.Chain(20, 1, chain(20)))
     node.commit(*puts(21, 60 if is_under_load else 21))
-    assert advance_until_due(node) == failed_at + BACKOFF_MAX_MS
+    assert advance_until_due(node) == failed_at + MAX_BACKOFF_MS
 
 
 @pytest.mark.parametrize("node_id", [1, 5, 9])
@@ -128,5 +128,5 @@ def test_snapshot_is_due_after_most_keys_are_deleted(node, prefix, snapshots):
     node.commit(batch(101, payload("delete_prefix", prefix)))
     node.commit(batch(102, payload("compact", node.machine.revision)))
     assert not node.peek(local.GetChain), "the backoff has not elapsed"
-    node.advance(BACKOFF_MAX_MS)
+    node.advance(MAX_BACKOFF_MS)
     assert len(node.peek(local.GetChain)) == snapshots

@@ -5,9 +5,9 @@ from dataclasses import replace
 from danube_raft.config import Config
 from danube_raft.node.supervisor.restarts import (
     DISK_FULL_AGAIN_WINDOW_MS,
+    MAX_READ_ONLY_BACKOFF_MS,
     NO_SPACE_RETRY_MS,
     READ_ONLY_BACKOFF_INITIAL_MS,
-    READ_ONLY_BACKOFF_MAX_MS,
     FullDisk,
 )
 
@@ -18,7 +18,7 @@ CONFIG = replace(Config(), low_space_bytes=0, ballast_bytes=MIB)
 def read_only_ms(disk, now):
     """How long the node stays read-only if a write fails at `now` while the disk still reports free space."""
     assert disk.enter_read_only(now) == 0
-    delays_ms = (0, *(READ_ONLY_BACKOFF_INITIAL_MS << n for n in range(20)), READ_ONLY_BACKOFF_MAX_MS)
+    delays_ms = (0, *(READ_ONLY_BACKOFF_INITIAL_MS << n for n in range(20)), MAX_READ_ONLY_BACKOFF_MS)
     duration_ms = min(delay_ms for delay_ms in delays_ms if disk.has_space_again(now + delay_ms))
     assert not duration_ms or not disk.has_space_again(now + duration_ms - 1)
     disk.leave_read_only(now + duration_ms)
@@ -47,7 +47,7 @@ def test_disk_without_space_for_ballast_stays_read_only(tmp_path):
     disk = FullDisk(replace(CONFIG, low_space_bytes=1 << 62), tmp_path)
     assert not disk.has_space_again(10)
     assert disk.enter_read_only(10) == 0
-    assert not disk.has_space_again(10 + READ_ONLY_BACKOFF_MAX_MS)
+    assert not disk.has_space_again(10 + MAX_READ_ONLY_BACKOFF_MS)
 
 
 def test_repeatedly_full_disk_backs_off_exponentially(tmp_path):
@@ -64,7 +64,7 @@ def test_repeatedly_full_disk_backs_off_exponentially(tmp_path):
         2 * READ_ONLY_BACKOFF_INITIAL_MS,
         4 * READ_ONLY_BACKOFF_INITIAL_MS,
     ]
-    assert durations_ms[-2:] == [READ_ONLY_BACKOFF_MAX_MS, READ_ONLY_BACKOFF_MAX_MS]
+    assert durations_ms[-2:] == [MAX_READ_ONLY_BACKOFF_MS, MAX_READ_ONLY_BACKOFF_MS]
 
 
 def test_read_only_backoff_resets_after_stable_period(tmp_path):

@@ -17,7 +17,7 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
-from danube_raft.node.supervisor.http_port import CONNECTIONS_MAX, HealthPort
+from danube_raft.node.supervisor.http_port import MAX_CONNECTIONS, HealthPort
 from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, NodeView, ProcessView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
@@ -304,11 +304,11 @@ def test_trickling_client_is_disconnected(http, monkeypatch, capsys):
 def test_idle_connections_cannot_block_probes(http, monkeypatch):
     """Eight idle connections must not make a healthy node look dead."""
     monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 30.0)
-    idle_clients = [http.connect() for _ in range(2 * CONNECTIONS_MAX)]
+    idle_clients = [http.connect() for _ in range(2 * MAX_CONNECTIONS)]
     for _ in range(3):
         assert http.request("GET", "/health")[0].status == 200
     assert idle_clients[0].recv(1) == b"", "the oldest connections were evicted"
-    assert threading.active_count() < 3 * CONNECTIONS_MAX
+    assert threading.active_count() < 3 * MAX_CONNECTIONS
     for client in idle_clients:
         client.close()
 

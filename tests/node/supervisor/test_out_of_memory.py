@@ -9,7 +9,7 @@ from danube_raft.config import MIB, Config
 from danube_raft.errors import OutOfMemory
 from danube_raft.node.supervisor import out_of_memory
 from danube_raft.node.supervisor.out_of_memory import OOM_KILL_WINDOW_MS, OutOfMemoryDetector
-from danube_raft.node.supervisor.restarts import FAILURES_MAX, BootOutcome, FullDisk, RestartPolicy
+from danube_raft.node.supervisor.restarts import MAX_FAILURES, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.system.memory import MemoryLimit
 
 LIMIT = MemoryLimit(400 * MIB, "cgroup")
@@ -42,6 +42,6 @@ def test_abort_is_attributed_only_under_a_resource_limit(system, monkeypatch, re
 def test_lack_of_memory_backs_off_and_never_stops_the_node(tmp_path):
     policy = RestartPolicy(Config(), FullDisk(Config(), tmp_path))
     outcome = BootOutcome("out of memory", OutOfMemory(), started_at=0, ready_at=0, ended_at=1_000)
-    delays_ms = [policy.next_delay_ms(outcome) for _ in range(FAILURES_MAX + 2)]
+    delays_ms = [policy.next_delay_ms(outcome) for _ in range(MAX_FAILURES + 2)]
     assert (delays_ms[:3], delays_ms[-1]) == ([0, 5_000, 10_000], 30_000)
     assert policy.next_delay_ms(BootOutcome("out of memory", OutOfMemory(), 0, 1, 100_000)) == 0

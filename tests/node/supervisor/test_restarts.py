@@ -19,13 +19,13 @@ from danube_raft.errors import (
     StateLost,
 )
 from danube_raft.node.supervisor.restarts import (
-    FAILURES_MAX,
+    MAX_FAILURES,
+    MAX_RESTART_DELAY_MS,
+    MAX_STARTUP_FAILURES,
     NO_SPACE_RETRY_MS,
-    RESTART_DELAY_MAX_MS,
     RESTART_DELAY_MS,
     SPACE_AVAILABLE_REASON,
     STABLE_UPTIME_MS,
-    STARTUP_FAILURES_MAX,
     UNREADY_FAILURE_COUNT_RESET_MS,
     BootOutcome,
     FullDisk,
@@ -71,10 +71,10 @@ def test_spawn_failure_stops_only_node_that_never_served():
 
 def test_restart_delay_doubles_until_crash_loop():
     policy = make_policy(Config())
-    delays = [policy.next_delay_ms(boot_outcome(1_000 * n)) for n in range(1, STARTUP_FAILURES_MAX + 1)]
+    delays = [policy.next_delay_ms(boot_outcome(1_000 * n)) for n in range(1, MAX_STARTUP_FAILURES + 1)]
     assert delays[:4] == [0, 50, 100, 200]
     assert delays == sorted(delays)
-    assert delays[-1] == RESTART_DELAY_MAX_MS
+    assert delays[-1] == MAX_RESTART_DELAY_MS
     assert sum(delays) < 20_000
     with pytest.raises(
         CrashLoop, match=r"killed by SIGKILL.*11 times in a row before becoming ready, giving up"
@@ -109,9 +109,9 @@ class CrashingNode:
 def test_failures_soon_after_ready_are_a_crash_loop(life_ms, start_ms):
     """Startup time does not count, because a long start does not show that the node works."""
     node = CrashingNode(life_ms, start_ms)
-    delays = node.delays(FAILURES_MAX)
+    delays = node.delays(MAX_FAILURES)
     assert delays[:4] == [0, 50, 100, 200]
-    assert delays[-1] == RESTART_DELAY_MAX_MS
+    assert delays[-1] == MAX_RESTART_DELAY_MS
     with pytest.raises(CrashLoop, match="51 times in a row without staying ready for 60 s, giving up"):
         node.delays(1)
 
@@ -120,35 +120,35 @@ def test_failures_soon_after_ready_are_a_crash_loop(life_ms, start_ms):
 def test_slow_failures_before_ready_are_a_crash_loop(life_ms):
     """This happens on a slow file system where every start fails."""
     policy = make_policy(Config())
-    for n in range(STARTUP_FAILURES_MAX):
+    for n in range(MAX_STARTUP_FAILURES):
         policy.next_delay_ms(boot_outcome((n + 1) * life_ms, started_at=n * life_ms))
     with pytest.raises(CrashLoop, match="11 times in a row before becoming ready"):
         policy.next_delay_ms(
-            boot_outcome((STARTUP_FAILURES_MAX + 1) * life_ms, started_at=STARTUP_FAILURES_MAX * life_ms)
+            boot_outcome((MAX_STARTUP_FAILURES + 1) * life_ms, started_at=MAX_STARTUP_FAILURES * life_ms)
         )
 
 
 def test_crash_every_two_seconds_gives_up_within_minutes():
     node = CrashingNode(2_000)
     with pytest.raises(CrashLoop):
-        node.delays(FAILURES_MAX + 1)
+        node.delays(MAX_FAILURES + 1)
     assert node.now < 400_000
 
 
 def test_repeatedly_killing_ready_node_does_not_count_as_crash_loop():
     """`scripts/chaos` does this. The node serves between the kills."""
-    assert max(CrashingNode(500).delays(40)) == RESTART_DELAY_MAX_MS
+    assert max(CrashingNode(500).delays(40)) == MAX_RESTART_DELAY_MS
 
 
 def test_kills_minutes_apart_always_restart_immediately():
-    assert CrashingNode(STABLE_UPTIME_MS + 1).delays(FAILURES_MAX * 4) == [0] * (FAILURES_MAX * 4)
+    assert CrashingNode(STABLE_UPTIME_MS + 1).delays(MAX_FAILURES * 4) == [0] * (MAX_FAILURES * 4)
 
 
 def test_becoming_ready_does_not_reset_total_failure_count():
     """The total failure count keeps growing until it reaches the crash loop limit."""
     policy = make_policy(Config())
-    for n in range(1, FAILURES_MAX + 1):
-        policy.next_delay_ms(boot_outcome(1_000 * n, ready_at=1_000 * n - 1 if n % STARTUP_FAILURES_MAX == 0 else 0))
+    for n in range(1, MAX_FAILURES + 1):
+        policy.next_delay_ms(boot_outcome(1_000 * n, ready_at=1_000 * n - 1 if n % MAX_STARTUP_FAILURES == 0 else 0))
     with pytest.raises(CrashLoop, match="51 times"):
         policy.next_delay_ms(boot_outcome(60_000))
 
@@ -164,11 +164,11 @@ def test_becoming_ready_does_not_reset_total_failure_count():
 def test_long_uptime_resets_restart_failure_count(stable_outcome):
     """A node without a quorum is never ready, and its failures may be hours apart."""
     policy = make_policy(Config())
-    for n in range(1, STARTUP_FAILURES_MAX + 1):
+    for n in range(1, MAX_STARTUP_FAILURES + 1):
         policy.next_delay_ms(boot_outcome(1_000 * n))
     assert policy.next_delay_ms(stable_outcome) == 0
     assert policy.failures == 1
-    for n in range(1, STARTUP_FAILURES_MAX):
+    for n in range(1, MAX_STARTUP_FAILURES):
         policy.next_delay_ms(boot_outcome(DAY_MS + 1_000 * n))
 
 
@@ -205,7 +205,7 @@ def test_state_lost_error_restarts_node_immediately():
 def test_restart_with_new_node_id_does_not_count_as_failure():
     """This holds at any time and frequency, because the data directory enforces its own limit."""
     policy = make_policy(Config())
-    for number in range(STARTUP_FAILURES_MAX * 2):
+    for number in range(MAX_STARTUP_FAILURES * 2):
         assert policy.next_delay_ms(boot_outcome(10_000 + number, RaftStateLost("the log is gone"))) == 0
     assert policy.failures == 0
 
@@ -223,7 +223,7 @@ def test_fatal_errors_have_distinct_exit_codes():
 
 def test_restarts_into_and_out_of_read_only_mode_are_not_failures():
     policy = make_policy(Config())
-    for now in range(STARTUP_FAILURES_MAX * 2):
+    for now in range(MAX_STARTUP_FAILURES * 2):
         assert policy.next_delay_ms(boot_outcome(now, DiskFull("no space"))) == 0
         assert policy.next_delay_ms(replace(boot_outcome(now), reason=SPACE_AVAILABLE_REASON)) == 0
     assert policy.failures == 0

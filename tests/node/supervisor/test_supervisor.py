@@ -16,7 +16,7 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.supervisor import supervisor
 from danube_raft.node.supervisor.child import Child
-from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS, STARTUP_FAILURES_MAX
+from danube_raft.node.supervisor.restarts import MAX_STARTUP_FAILURES, NO_SPACE_RETRY_MS
 from danube_raft.node.supervisor.supervisor import PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_INTERVAL_MS, Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.child_process import PROGRESS, parse_message, send_request
@@ -124,7 +124,7 @@ def test_permanent_spawn_failure_is_a_crash_loop(scenario):
     with pytest.raises(CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"):
         scenario.run()
     assert scenario.delays[:5] == [0, 50, 100, 200, 400]
-    assert len(scenario.delays) == STARTUP_FAILURES_MAX
+    assert len(scenario.delays) == MAX_STARTUP_FAILURES
 
 
 @pytest.mark.parametrize("failures", [1, 2])

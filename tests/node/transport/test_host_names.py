@@ -104,7 +104,7 @@ def test_sender_reconnects_when_host_name_resolves_to_new_address(context, names
 
 
 def test_unresolvable_host_is_logged_once(context, names, caplog, monkeypatch):
-    monkeypatch.setattr("danube_raft.node.transport.peers.RECONNECT_MAX_MS", 1)
+    monkeypatch.setattr("danube_raft.node.transport.peers.MAX_RECONNECT_MS", 1)
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
         links.send([SetPeers(((7, "no-such-host:1"),))])
         for _ in range(3):

@@ -19,8 +19,8 @@ from danube_raft.wire import local
 
 pytestmark = pytest.mark.timeout(120)
 
-FRAME_MAX_BYTES = 1_000
-OVERSIZED_MESSAGE = local.FailureReport(0, "x" * FRAME_MAX_BYTES)
+MAX_FRAME_BYTES = 1_000
+OVERSIZED_MESSAGE = local.FailureReport(0, "x" * MAX_FRAME_BYTES)
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def connect(tmp_path_factory):
     """A function that returns the binding end and the connecting end of a new edge."""
     with ExitStack() as stack:
         context = stack.enter_context(open_context(io_threads=1))
-        context.setsockopt(zmq.MAXMSGSIZE, FRAME_MAX_BYTES)
+        context.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
 
         def connect_edge():
             address = f"ipc://{tmp_path_factory.mktemp('edge')}/s"

@@ -22,7 +22,7 @@ RAISE_LEVEL_COMMAND = "raise_feature_level"
 FIXTURES_DIR = Path(__file__).parent.parent.parent / "data"
 LEVEL_1_RESERVED_PREFIXES = ("/counters/", "/users/")
 KEY_WRITING_COMMANDS = ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "lock")
-LEVEL_1_INTEGER_MAX = 1 << 53
+MAX_LEVEL_1_INTEGER = 1 << 53
 
 
 def check_level_1_compatibility(committed_entries):
@@ -96,4 +96,4 @@ def _is_value_valid_at_level_1(value):
     """Whether all keys are valid UTF-8 and all lease IDs are within the range of release 0.1.0."""
     if isinstance(value, tuple):
         return all(map(_is_value_valid_at_level_1, value))
-    return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= LEVEL_1_INTEGER_MAX)
+    return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= MAX_LEVEL_1_INTEGER)

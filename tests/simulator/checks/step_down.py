@@ -22,7 +22,7 @@ from tests.simulator.checks.facts import (
 )
 from tests.simulator.schedule import MS
 
-STEP_DOWN_MAX_ELECTION_TIMEOUTS = 2
+MAX_STEP_DOWN_ELECTION_TIMEOUTS = 2
 PAUSED_AFTER_MISSED_HEARTBEATS = 4
 """A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
 
@@ -56,7 +56,7 @@ class LeaderStepsDown:
         self._view = view
         self._now = timings.now
         self._step_down_limit_us = (
-            STEP_DOWN_MAX_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms
+            MAX_STEP_DOWN_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms
         ) * MS
         self._pause_threshold_us = PAUSED_AFTER_MISSED_HEARTBEATS * timings.heartbeat_ms * MS
         self._contacts_by_leader = {}

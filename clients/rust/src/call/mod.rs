@@ -22,7 +22,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response, REQUEST_BYTES_MAX};
+use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response, MAX_REQUEST_BYTES};
 
 /// A request fails over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,12 +30,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(10);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// The number of authentication failures after which an endpoint's rejection is final. One is not enough, because a key
 /// file may contain two access keys and the node may be restarting.
-pub(crate) const AUTH_FAILURES_MAX: u32 = 3;
+pub(crate) const MAX_AUTH_FAILURES: u32 = 3;
 /// A node works on a request for at most this long.
-const SERVER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A write is not retried later than this after its first attempt, because the nodes may no longer deduplicate it.
 const WRITE_RETRY_WINDOW: Duration = Duration::from_secs(180);
 /// A node that is still deleting a very large prefix reports its progress after this time. The deadline is extended as
@@ -174,7 +174,7 @@ impl<'a> Call<'a> {
     ) -> Call<'a> {
         let lock_wait = match request.op {
             "lock" => Duration::from_millis(request.arguments[LOCK_WAIT_ARGUMENT_INDEX].as_u64().unwrap_or(0))
-                .min(SERVER_TIMEOUT_MAX),
+                .min(MAX_SERVER_TIMEOUT),
             _ => Duration::ZERO,
         };
         let attempt_timeout = if request.is_single_attempt {
@@ -347,14 +347,14 @@ impl<'a> Call<'a> {
         self.auth_error = auth_error;
         let failure_count = self.auth_failure_counts.entry(self.endpoint_index).or_default();
         *failure_count += 1;
-        if *failure_count < AUTH_FAILURES_MAX {
+        if *failure_count < MAX_AUTH_FAILURES {
             return Ok(false);
         }
         // A client that has had responses before keeps trying, because an endpoint that is down may recover.
         let is_rejected_by_all = (0..self.endpoints.count()).all(|endpoint_index| {
             self.auth_failure_counts
                 .get(&endpoint_index)
-                .is_some_and(|failure_count| *failure_count >= AUTH_FAILURES_MAX)
+                .is_some_and(|failure_count| *failure_count >= MAX_AUTH_FAILURES)
         });
         if self.endpoints.has_responded() && !is_rejected_by_all {
             return Ok(true);
@@ -390,7 +390,7 @@ impl<'a> Call<'a> {
         let lock_wait = self.lock_wait_deadline.saturating_duration_since(now);
         // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
         let timeout_max = if self.write.is_some() {
-            SERVER_TIMEOUT_MAX
+            MAX_SERVER_TIMEOUT
         } else {
             self.attempt_timeout + lock_wait
         };
@@ -425,7 +425,7 @@ impl<'a> Call<'a> {
         };
         let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(&arguments));
         encode(&mut body, self.request.op, &header, &arguments);
-        if body.len() <= REQUEST_BYTES_MAX {
+        if body.len() <= MAX_REQUEST_BYTES {
             return Ok(body);
         }
         // An earlier attempt may have fit and been sent, because a lower request ID can encode to fewer bytes.
@@ -433,7 +433,7 @@ impl<'a> Call<'a> {
             return Err(self.final_error());
         }
         let message = format!(
-            "the request is too large: {} bytes, limit {REQUEST_BYTES_MAX}",
+            "the request is too large: {} bytes, limit {MAX_REQUEST_BYTES}",
             body.len()
         );
         Err(Error::Rejected(Reason::RequestTooLarge, message))
@@ -484,7 +484,7 @@ impl<'a> Call<'a> {
             let half_backoff = self.backoff / 2;
             let jitter = Duration::from_micros(random_below(1 + u64::try_from(half_backoff.as_micros()).unwrap_or(0)));
             self.schedule_retry(now + half_backoff + jitter);
-            self.backoff = RETRY_BACKOFF_MAX.min(2 * self.backoff);
+            self.backoff = MAX_RETRY_BACKOFF.min(2 * self.backoff);
         } else if self.request.op == "change_members" && !self.unsettled_attempt_ids.is_empty() {
             return Err(uncertain_membership_change(error));
         } else {

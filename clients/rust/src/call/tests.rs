@@ -477,7 +477,7 @@ fn lock_retry_carries_the_remaining_wait_time() {
     harness.send();
     assert_eq!(
         harness.call.wait_until,
-        harness.started_at + SERVER_TIMEOUT_MAX + ATTEMPT_TIMEOUT
+        harness.started_at + MAX_SERVER_TIMEOUT + ATTEMPT_TIMEOUT
     );
 }
 
@@ -570,7 +570,7 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
         ..Header::default()
     };
     encode(&mut sample_body, "put", &header, &put.arguments);
-    put.arguments[1] = Value::Binary(vec![0; REQUEST_BYTES_MAX - (sample_body.len() - 70_000)]);
+    put.arguments[1] = Value::Binary(vec![0; MAX_REQUEST_BYTES - (sample_body.len() - 70_000)]);
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
     harness.send();
     assert!(is_uncertain(&harness.run_until_error()));

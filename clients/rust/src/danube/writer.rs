@@ -36,16 +36,16 @@ use crate::record::Record;
 use crate::transaction::{Condition, Output, Step, Transaction};
 
 /// The number of queued writes. Further callers wait for a slot.
-const QUEUED_WRITES_MAX: usize = 4_096;
+const MAX_QUEUED_WRITES: usize = 4_096;
 /// The number of writes in a transaction. The nodes accept 128 steps.
-const BATCH_WRITES_MAX: usize = 100;
+const MAX_BATCH_WRITES: usize = 100;
 /// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
-const BATCHABLE_WRITE_BYTES_MAX: usize = 8 << 10;
+const MAX_BATCHABLE_WRITE_BYTES: usize = 8 << 10;
 /// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its
 /// transactions.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time, a conflicting value may be newer than the write, and is not merely missing from a lagging mirror.
-const RECENT_WRITE_AGE_MAX: Duration = Duration::from_secs(2);
+const MAX_RECENT_WRITE_AGE: Duration = Duration::from_secs(2);
 
 /// What a write does while the nodes are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ struct KeyWrite {
 impl KeyWrite {
     fn can_be_batched(&self) -> bool {
         let size_bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
-        self.outage_policy != OutagePolicy::Fail && size_bytes <= BATCHABLE_WRITE_BYTES_MAX
+        self.outage_policy != OutagePolicy::Fail && size_bytes <= MAX_BATCHABLE_WRITE_BYTES
     }
 
     fn step(&self) -> Step {
@@ -126,7 +126,7 @@ pub(super) struct Writer {
 
 impl Writer {
     pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
-        let (queue, writes) = mpsc::channel(QUEUED_WRITES_MAX);
+        let (queue, writes) = mpsc::channel(MAX_QUEUED_WRITES);
         let (outage_sender, is_in_outage) = watch::channel(false);
         let task = WriterTask {
             client: client.clone(),
@@ -280,7 +280,7 @@ impl WriterTask {
     fn forget_mirrored_writes(&mut self) {
         let mirror_revision = self.mirror.revision();
         self.own_writes.retain(|_, own_write| {
-            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < RECENT_WRITE_AGE_MAX
+            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < MAX_RECENT_WRITE_AGE
         });
     }
 
@@ -340,7 +340,7 @@ impl WriterTask {
     fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
         let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
         let is_delayed =
-            write.started_at.elapsed() > RECENT_WRITE_AGE_MAX || self.outage_ended_at > Some(write.started_at);
+            write.started_at.elapsed() > MAX_RECENT_WRITE_AGE || self.outage_ended_at > Some(write.started_at);
         if mod_revision == write.mod_revision || !is_delayed {
             (write.mod_revision, write.seen_revision) = (mod_revision, revision);
             return Some(write);
@@ -412,7 +412,7 @@ impl WriterTask {
 
 /// Adds queued writes of distinct keys to a batch. Returns the first write that does not fit.
 fn fill_batch(batch: &mut Vec<KeyWrite>, queue: &mut mpsc::Receiver<QueuedWrite>) -> Option<QueuedWrite> {
-    while batch[0].can_be_batched() && batch.len() < BATCH_WRITES_MAX {
+    while batch[0].can_be_batched() && batch.len() < MAX_BATCH_WRITES {
         match queue.try_recv().ok()? {
             QueuedWrite::Key(write) if write.can_be_batched() && batch.iter().all(|other| other.key != write.key) => {
                 batch.push(write);

@@ -18,9 +18,9 @@ use crate::state::{deadline_after, State};
 use crate::transaction::Condition;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
-const LONG_POLL_TIME_MAX: Duration = Duration::from_secs(20);
+const MAX_LONG_POLL_TIME: Duration = Duration::from_secs(20);
 
 impl Client {
     /// Acquires a distributed lock. Waiters are served in FIFO order.
@@ -140,7 +140,7 @@ impl LockOptions {
             // The lease is lost, and its queue position with it. Queue again with a new lease.
             lease = loop {
                 sleep(backoff).await;
-                backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
+                backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
                 match client.lease(self.ttl).await {
                     Err(error) if error.is_transient() && deadline.is_none_or(|deadline| Instant::now() < deadline) => {
                     }
@@ -155,7 +155,7 @@ impl LockOptions {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             let remaining_time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let poll_time = LONG_POLL_TIME_MAX.min(remaining_time.unwrap_or(LONG_POLL_TIME_MAX));
+            let poll_time = MAX_LONG_POLL_TIME.min(remaining_time.unwrap_or(MAX_LONG_POLL_TIME));
             let poll_time_ms = milliseconds(poll_time).unwrap_or(0);
             let arguments = vec![
                 self.name.as_str().into(),
@@ -175,7 +175,7 @@ impl LockOptions {
                 Err(error) if remaining_time == Some(Duration::ZERO) => return Err(error),
                 Err(_) => {
                     sleep(backoff).await;
-                    backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
+                    backoff = MAX_RETRY_BACKOFF.min(2 * backoff);
                 }
             }
             if remaining_time == Some(Duration::ZERO) {
@@ -204,7 +204,7 @@ async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u6
     let key_change = async {
         // Errors are retried. Detecting an outage is left to the lease.
         while !matches!(wait_for_key_change(&shared.client, &key, fencing_token).await, Ok(true)) {
-            sleep(RETRY_BACKOFF_MAX).await;
+            sleep(MAX_RETRY_BACKOFF).await;
         }
     };
     if shared.hold(key_change).await.is_ok() {

@@ -29,7 +29,7 @@ use crate::watch::{Watch, EVENTS_PER_YIELD, URGENT_PROGRESS_INTERVAL};
 
 /// The initial delay after a failed listing. It doubles with each failure.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(2);
+const MAX_RELOAD_BACKOFF: Duration = Duration::from_secs(2);
 /// The state stays `Connected` if the watch fails over within this time.
 const FAILOVER_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long `wait` waits before it requests a progress mark. Most changes arrive sooner.
@@ -401,7 +401,7 @@ impl Updater {
                 () = sleep(backoff) => {}
                 () = self.view.closed() => return Ok(None),
             }
-            backoff = RELOAD_BACKOFF_MAX.min(2 * backoff);
+            backoff = MAX_RELOAD_BACKOFF.min(2 * backoff);
         }
     }
 

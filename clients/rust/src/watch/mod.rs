@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::coop::poll_proceed;
 use tokio::time::{sleep_until, Instant};
 
-use crate::call::{AUTH_FAILURES_MAX, CONNECT_TIMEOUT};
+use crate::call::{CONNECT_TIMEOUT, MAX_AUTH_FAILURES};
 use crate::client::Client;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
@@ -34,7 +34,7 @@ use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Respon
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
 /// Progress marks are dropped once this many messages are queued, which bounds the memory of an unread watch.
-const QUEUED_PROGRESS_MARKS_MAX: u64 = 100;
+const MAX_QUEUED_PROGRESS_MARKS: u64 = 100;
 /// The interval between progress requests. They also keep the watch alive on the node.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between progress requests while the application is waiting for a revision.
@@ -43,11 +43,11 @@ pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial delay before trying the next endpoint. It doubles until a node responds.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
-const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 /// The number of events to process before yielding to other tasks.
 pub(crate) const EVENTS_PER_YIELD: usize = 500;
 /// The maximum connect timeout.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to create a [`Watch`]. Created by [`Client::watch`]; awaiting it starts the watch.
 #[derive(Clone, Debug)]
@@ -466,7 +466,7 @@ impl WatchTask {
                 DisconnectReason::Lost => None,
                 DisconnectReason::AuthFailed(cause) => {
                     auth_failure_count += 1;
-                    let is_final = auth_failure_count >= AUTH_FAILURES_MAX as usize * endpoint_names.len();
+                    let is_final = auth_failure_count >= MAX_AUTH_FAILURES as usize * endpoint_names.len();
                     is_final.then_some(Error::Rejected(Reason::Unauthenticated, cause))
                 }
                 DisconnectReason::WrongCluster(other) => self.check_cluster_change(other, endpoint_names.len()),
@@ -479,7 +479,7 @@ impl WatchTask {
                 () = tokio::time::sleep(backoff) => {}
                 () = self.batch_sender.closed() => return,
             }
-            backoff = RECONNECT_BACKOFF_MAX.min(2 * backoff);
+            backoff = MAX_RECONNECT_BACKOFF.min(2 * backoff);
         }
     }
 
@@ -533,7 +533,7 @@ impl WatchTask {
             None if node_watch.connection.is_connected() => {}
             None => {
                 // The node or DNS may have high latency.
-                self.connect_timeout = CONNECT_TIMEOUT_MAX.min(2 * self.connect_timeout);
+                self.connect_timeout = MAX_CONNECT_TIMEOUT.min(2 * self.connect_timeout);
                 if send_token.claim() {
                     return DisconnectReason::Lost;
                 }
@@ -681,7 +681,7 @@ impl WatchTask {
     fn deliver_events(&self, events: Vec<Event>, size_bytes: u64) -> std::result::Result<(), DisconnectReason> {
         if events.is_empty()
             && self.is_connected_to_node
-            && self.shared.queued_batch_count.load(Ordering::Relaxed) >= QUEUED_PROGRESS_MARKS_MAX
+            && self.shared.queued_batch_count.load(Ordering::Relaxed) >= MAX_QUEUED_PROGRESS_MARKS
         {
             return Ok(());
         }

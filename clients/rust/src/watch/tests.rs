@@ -356,7 +356,7 @@ async fn unread_watch_queues_a_bounded_number_of_progress_marks() {
     while store.0.session.seen_revision() != Some((CLUSTER_ID, 1_000)) {
         tokio::task::yield_now().await;
     }
-    assert!(changes.receiver.len() as u64 <= QUEUED_PROGRESS_MARKS_MAX + 1);
+    assert!(changes.receiver.len() as u64 <= MAX_QUEUED_PROGRESS_MARKS + 1);
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a1"]), 1_000));
 }
 

@@ -12,14 +12,14 @@ use crate::error::{Error, ErrorResponse, Result};
 const PROTOCOL_VERSION: u64 = 1;
 
 // Limits that every node enforces.
-pub(crate) const REQUEST_BYTES_MAX: usize = 1_572_864;
-pub(crate) const FRAME_REQUESTS_MAX: usize = 1_000;
-pub(crate) const FRAME_BYTES_MAX: usize = 1 << 20;
+pub(crate) const MAX_REQUEST_BYTES: usize = 1_572_864;
+pub(crate) const MAX_FRAME_REQUESTS: usize = 1_000;
+pub(crate) const MAX_FRAME_BYTES: usize = 1 << 20;
 /// A session spans fewer serials than this.
 pub(crate) const SERIAL_WINDOW_SIZE: usize = 4_096;
 
 /// The nesting limit for decoding, which prevents a stack overflow. Each array level counts twice.
-const NESTING_DEPTH_MAX: usize = 64;
+const MAX_NESTING_DEPTH: usize = 64;
 
 /// The arguments of an operation.
 pub(crate) type Arguments = Vec<Value>;
@@ -100,7 +100,7 @@ impl Response {
     /// Decodes the next response and advances `frame` past it.
     pub fn decode(frame: &mut &[u8]) -> std::result::Result<Response, MalformedResponse> {
         let initial_frame_length = frame.len();
-        let Value::Array(fields) = read_value_with_max_depth(frame, NESTING_DEPTH_MAX)? else {
+        let Value::Array(fields) = read_value_with_max_depth(frame, MAX_NESTING_DEPTH)? else {
             return Err(MalformedResponse);
         };
         let mut fields = Fields(fields.into_iter());

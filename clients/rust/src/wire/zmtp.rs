@@ -22,7 +22,7 @@ const LONG_FRAME_FLAG: u8 = 2;
 const COMMAND_FLAG: u8 = 4;
 const NOT_A_NODE_MESSAGE: &str = "the peer is not a danube-raft node";
 /// The maximum accepted frame size. Nodes never send frames this large.
-const FRAME_MAX_BYTES: u64 = 64 << 20;
+const MAX_FRAME_BYTES: u64 = 64 << 20;
 
 /// The client's socket properties: the socket type and an empty identity.
 const SOCKET_PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
@@ -106,7 +106,7 @@ async fn read_frame(stream: &mut BufReader<OwnedReadHalf>) -> Result<(u8, Vec<u8
     } else {
         stream.read_u64().await?
     };
-    if length > FRAME_MAX_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(Failure::Lost(NOT_A_NODE_MESSAGE.to_owned()));
     }
     // Grow the buffer as data arrives instead of trusting the announced length.

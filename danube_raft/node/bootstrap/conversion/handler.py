@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from danube_raft.config import SEEDS_MAX, Config
+from danube_raft.config import MAX_SEEDS, Config
 from danube_raft.config.peer_urls import peer_url_address
 from danube_raft.errors import ConfigInvalid, Corrupt, Fatal
 from danube_raft.etcd_file import comparison
@@ -51,7 +51,7 @@ from danube_raft.wire.entry import (
 )
 
 POLL_INTERVAL_MS = 100
-EXIT_DELAY_MAX_MS = 15_000
+MAX_EXIT_DELAY_MS = 15_000
 """How long a node that has given up waits for the others to learn why."""
 LOST_MEMBER_ADVICE_DELAY_MS = 60_000
 """Hosts usually start one after another, so a shorter wait does not suggest that a member is lost."""
@@ -228,8 +228,8 @@ class ConversionBootstrap(Bootstrap):
                 )
         members = expected_members(etcd_members, self._report)
         known_ids = {member.member_id for member in expected_members(self._report.members, self._report)}
-        if len(members) > SEEDS_MAX:
-            raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {SEEDS_MAX}")
+        if len(members) > MAX_SEEDS:
+            raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {MAX_SEEDS}")
         if unknown_members := [member for member in members if member.member_id not in known_ids]:
             raise ConfigInvalid(
                 f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
@@ -366,7 +366,7 @@ class ConversionBootstrap(Bootstrap):
     def _give_up(self, error: Fatal, now: int) -> list[str]:
         self._abandon_plan()
         self._offer = self._offer._replace(is_exiting=True)
-        self.error, self._exit_at = error, now + EXIT_DELAY_MAX_MS
+        self.error, self._exit_at = error, now + MAX_EXIT_DELAY_MS
         return self._await_exits(now)
 
     def _await_exits(self, now: int) -> list[str]:

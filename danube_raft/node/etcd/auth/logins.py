@@ -49,7 +49,7 @@ MAX_QUEUED_LOGINS: Final = 20_000
 
 Beyond it, a request is accepted only if its own queue is empty.
 """
-CACHED_RESULTS_MAX: Final = 10_000
+MAX_CACHED_RESULTS: Final = 10_000
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -116,7 +116,7 @@ class Logins:
             self._count_failure(throttle_key)
             is_match = await self._run_in_thread(host, partial(verify_password, password, password_hash))
             self._result_cache[cache_key] = is_match
-            if len(self._result_cache) > CACHED_RESULTS_MAX:
+            if len(self._result_cache) > MAX_CACHED_RESULTS:
                 self._result_cache.popitem(last=False)
         if not is_match and self._log_rate_limiter.should_log(int(monotonic() * 1_000)):
             # An unknown name may be a password that was typed into the wrong field.
