@@ -7,6 +7,7 @@ import pytest
 from etcd_files import write_snapshot_file
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore
 from real_node import RealNode
+from seeds import series
 
 from danube_raft.client.value import RAW
 from danube_raft.errors import RequestTooLarge
@@ -37,7 +38,7 @@ def watch_from(address, revision):
     return events[:-1]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", series(2, long=10))
 def test_etcd_restored_from_exported_random_store_matches_model(find_executable, tmp_path, seed):
     store = RandomStore(seed, commands=20)
     with running_etcd(

@@ -514,6 +514,13 @@ def intrude(endpoints, key_file, stop_event):
     return rounds
 
 
+def take_snapshot(node):
+    """The next version on this node then starts from a snapshot, however little the clients have written."""
+    with node.store(timeout_ms=BUSY_TIMEOUT_MS) as store:
+        index, _ = store.snapshot_take()
+        until(lambda: store.snapshot_take(index)[1], "the snapshot")
+
+
 def check_new_node(cluster, node, old_release, threads):
     """A node of the release can no longer join.
 
@@ -546,7 +553,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     """
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    cluster = released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000, nodes=4, cluster_key_file=keys.path)
+    cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path)
     late_node = cluster.nodes.pop()
     cluster.endpoints.pop()
     cluster.update_seeds()
@@ -563,6 +570,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
         check_commands(old_release, tmp_path, "before", 1)
         matrix.check([first], has_etcd_ports)
         for release in (CHECKOUT, old_release):
+            take_snapshot(first)
             replace_node(first, release)
             check_digests(cluster)
         for node in (middle, last):
@@ -586,11 +594,8 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
             threads.submit(intrude, endpoints, tmp_path / f"{name}.key", stop_event)
             for name, endpoints in {"guest": cluster.endpoints, "greedy": cluster.endpoints[::-1]}.items()
         ]
-        broker = str(tmp_path / "broker.key")
-        result = run_under_client_load(
-            cluster, old_release, "/größe/", upgrade, DANUBE_RAFT_KEY_FILE=broker, **CLIENT_VARIABLES
-        )
-        check_ids(result.ids)
+        variables = CLIENT_VARIABLES | {"DANUBE_RAFT_KEY_FILE": str(tmp_path / "broker.key")}
+        check_ids(run_under_client_load(cluster, old_release, "/größe/", upgrade, **variables).ids)
         stop_event.set()
         assert min(intruder.result(START_S) for intruder in intruders) > 1
         with cluster.store() as store:
