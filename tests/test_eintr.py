@@ -70,6 +70,7 @@ def test_link_opened_under_signals_reports_refused_connection(unused_address):
 
 
 @run_in_subprocess
+@pytest.mark.slow
 def test_disconnect_is_retried_after_signal_but_not_after_error(unused_address):
     url = f"tcp://{unused_address}"
     with link.open_context() as context, link.open_dealer(context, None) as dealer, alarm_timer():
@@ -94,6 +95,7 @@ def test_context_closed_under_signals_leaks_nothing(owner):
 
 
 @run_in_subprocess
+@pytest.mark.slow
 def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(unused_address):
     def interrupt_term(_, frame):
         if frame.f_code.co_name == "term":
@@ -111,6 +113,7 @@ def test_interrupt_during_term_is_raised_and_signal_mask_is_restored(unused_addr
 
 
 @run_in_subprocess
+@pytest.mark.slow
 def test_poll_under_signals_times_out_neither_early_nor_late():
     """The polls span more than a second, because pyzmq would return whenever the clock reaches a whole second."""
     durations_s = []

@@ -27,6 +27,8 @@ from danube_raft.node.supervisor import backup_worker
 from danube_raft_cli.commands.snapshot_source import staged_input
 from danube_raft_cli.main import main
 
+pytestmark = pytest.mark.slow
+
 VALUE = "a value that must never be stored in the clear"
 
 

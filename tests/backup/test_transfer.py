@@ -97,6 +97,7 @@ def test_corrupt_source_snapshot_leaves_no_file(location, tmp_path, key_files, i
     assert list_names(location) == []
 
 
+@pytest.mark.slow
 def test_interrupted_multipart_upload_is_aborted(s3):
     def interrupted_chunks():
         yield from CHUNKS * 2

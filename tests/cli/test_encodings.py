@@ -43,6 +43,7 @@ def test_piped_output_is_utf_8_in_every_locale(node):
     assert (error, code) == (b"error: key '/\\u20ac' does not exist\n", 3)
 
 
+@pytest.mark.slow
 def test_help_prints_in_every_locale(node):
     for settings in (ASCII_LOCALE, {"PYTHONIOENCODING": "latin-1"}):
         output, error, code = run_process(node, settings, "cluster", "start", "--help")

@@ -32,6 +32,7 @@ def children_cpu_seconds():
     return usage.ru_utime + usage.ru_stime
 
 
+@pytest.mark.slow
 def test_help_lists_every_command_within_half_a_cpu_second():
     """On a slow machine, the limit grows with the CPU time that importing typer takes."""
     cpu_times, typer_cpu_times = [], []
@@ -98,6 +99,7 @@ def test_command_summaries_in_help_are_not_truncated(run, group):
     assert "..." not in command_list
 
 
+@pytest.mark.slow
 def test_shell_completion_suggests_subcommand():
     completion_env = {"_DANUBE_RAFT_COMPLETE": "complete_bash", "COMP_WORDS": "danube-raft lease g", "COMP_CWORD": "2"}
     result = run_process(env={**os.environ, **completion_env})
@@ -197,6 +199,7 @@ def test_usage_error_prints_one_line_and_exits_2(run, arguments):
     assert result.err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_no_connection_exits_with_code_4(run):
     for command in (["get", "/k"], ["put", "/k", "1"], ["watch", "/k"], ["bench", "put"], ["node", "status"]):
         result = run(*command, *UNREACHABLE_OPTIONS)
@@ -248,6 +251,7 @@ def test_status_has_one_entry_per_endpoint_even_if_down(run, node):
 
 
 @pytest.mark.parametrize("output_format", ["table", "simple"])
+@pytest.mark.slow
 def test_status_prints_responsive_nodes_before_unresponsive_node_times_out(node, output_format, spawn_cli):
     """An operator who investigates a dead node must not wait for its timeout to see the other nodes."""
     with FakeNode() as silent_node:
@@ -293,6 +297,7 @@ def test_node_start_merges_file_environment_and_flags(run, tmp_path, monkeypatch
     )
 
 
+@pytest.mark.slow
 def test_expect_data_option_fails_start_if_data_directory_is_missing(tmp_path):
     result = run_process("node", "start", "--expect-data", "--data-dir", str(tmp_path / "volume"))
     assert (result.returncode, result.stderr.count("\n")) == (2, 1)

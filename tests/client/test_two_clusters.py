@@ -79,6 +79,7 @@ def test_client_switches_to_other_cluster_when_current_one_has_no_leader(node, o
     assert other_node.records["/k"][1] == b'"new"'
 
 
+@pytest.mark.slow
 def test_client_does_not_switch_to_other_cluster_that_has_no_leader(node, other_node, store, monkeypatch):
     # The last attempt has at least this long for its rejection. Without a response, a write would be Uncertain.
     monkeypatch.setattr(cluster, "RETRY_DELAY_MS", 600)

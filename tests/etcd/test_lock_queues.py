@@ -125,6 +125,7 @@ def test_handover_costs_the_same_with_1000_waiters_as_with_10(method):
     assert count_lines_of_handovers(method, 1_000) < 1.15 * count_lines_of_handovers(method, 10)
 
 
+@pytest.mark.slow
 def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
     def count_lines_per_waiter(waiter_count):
         contenders = Contenders("Lock", waiter_count + 1)

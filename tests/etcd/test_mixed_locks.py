@@ -167,6 +167,7 @@ def change_queue(clients, queue, rng, counts):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_lock_passes_in_arrival_order_among_all_kinds_of_clients(seed, monkeypatch):
     monkeypatch.setattr(lock_index, "MAX_UNINDEXED_KEYS", 16 * (seed % 2))
     rng, clients = random.Random(seed), MixedClients(("/job", "/job/", "job", "/é")[seed])

@@ -121,6 +121,7 @@ def differs_for_clients(one, other):
     return any(one.observe(revision, end) != other.observe(revision, end) for revision in range(start, end + 1))
 
 
+@pytest.mark.slow
 def test_intact_members_agree_despite_lag_and_compactions(compare):
     for seed in SEEDS:
         assert compare(*generate_databases(random.Random(seed))) == "", seed

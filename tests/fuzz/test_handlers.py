@@ -130,6 +130,7 @@ def test_fuzzed_node_keeps_serving_and_stays_deterministic(seed):
     target.check_replica()
 
 
+@pytest.mark.slow
 def test_request_flood_does_not_starve_an_ordinary_client():
     """Each iteration does a bounded amount of work, and connections are served round-robin."""
     target = FuzzTarget(1, {"many"})

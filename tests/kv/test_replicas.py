@@ -5,10 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent.parent
 REPLICA_SCRIPT = ROOT / "tests" / "support" / "kv_replica.py"
 
 
+@pytest.mark.slow
 def test_replicas_agree_regardless_of_python_hash_seed_and_proposer():
     """Depending on set order, or a result that differs between the origin and other nodes, would cause divergence."""
     processes = [

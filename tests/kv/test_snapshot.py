@@ -63,6 +63,7 @@ def test_repeatedly_restored_machine_equals_original(seed):
     assert encode_snapshot(other) == encode_snapshot(machine)
 
 
+@pytest.mark.slow
 def test_snapshot_is_independent_of_python_hash_seed_and_proposer():
     script = (
         "import sys, hashlib; from kv_replica import build_replica; from danube_raft.kv.snapshot import encode\n"

@@ -28,6 +28,7 @@ def ready_node():
     return node
 
 
+@pytest.mark.slow
 def test_single_node_reports_itself_as_leader():
     node = ready_node()
     status = node.call("status")[2]

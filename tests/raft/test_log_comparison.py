@@ -67,6 +67,7 @@ def random_purge(rng, up_to, *, keeps_term_starts):
     return purged_index, 0 if keeps_term_starts else rng.randint(0, purged_index)
 
 
+@pytest.mark.slow
 def test_logs_with_same_committed_entries_report_no_conflict():
     for seed in range(2_000):
         rng = random.Random(seed)

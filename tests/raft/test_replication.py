@@ -290,6 +290,7 @@ def test_follower_catches_up_after_losing_unsynced_entries():
     assert (cluster[3].commit_index, cluster[1].progress_states[3]) == (32, "replicate")
 
 
+@pytest.mark.slow
 def test_lagging_follower_is_streamed_from_disk_at_full_window():
     """Entries that are not in memory are sent one chunk per disk read, not one per heartbeat or round trip."""
     cluster = cluster_with_leader(log_cache_bytes=500, append_max_bytes=300, inflight_max_messages=8)

@@ -147,6 +147,7 @@ def _is_valid_order(order):
     return True
 
 
+@pytest.mark.slow
 def test_checker_agrees_with_brute_force_search():
     rng = random.Random(5)
     verdict_counts = {True: 0, False: 0}

@@ -85,6 +85,7 @@ def test_corruption_sweep_detects_disabled_integrity_checks(patch, kind, damage,
     assert f"1 {outcome}" in output
 
 
+@pytest.mark.slow
 def test_corruption_sweep_rejects_unknown_file_kind_as_usage_error():
     code, output = run_sweep("--kind", "no such file")
     assert code == 2

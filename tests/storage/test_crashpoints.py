@@ -19,6 +19,7 @@ def shim(tmp_path_factory):
     return build_shim(tmp_path_factory.mktemp("shim"))
 
 
+@pytest.mark.slow
 def test_workload_without_crash_persists_final_state(shim, tmp_path):
     acked_seq, calls = run_workload(shim, tmp_path / "work", None)
     recovered = recover_state(tmp_path / "work" / "root")
@@ -41,6 +42,7 @@ def test_acknowledged_writes_survive_crash_at_sampled_system_calls(shim, tmp_pat
         assert check_crash_states(tmp_path / "work", crash, acked_seq) == []
 
 
+@pytest.mark.slow
 def test_harness_detects_lost_acknowledged_write(shim, tmp_path):
     """Test the harness itself, by claiming that more was acknowledged than was written."""
     crash = Crash(60, BEFORE)

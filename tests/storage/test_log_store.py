@@ -141,6 +141,7 @@ def test_log_summary_has_terms_configurations_and_last_timestamp(store, path):
     assert (summary.hard_state, summary.last_stamp_ms, summary.last.index) == (HardState(4, 2), 40, 4)
 
 
+@pytest.mark.slow
 def test_truncate_append_and_hard_state_are_atomic(store, path):
     """Truncating the WAL anywhere inside the last write restores exactly the previous state."""
     store.write([Write(1, 0, entries(1, 6), HARD_STATE)])
@@ -530,6 +531,7 @@ def test_purged_entries_release_disk_space(store, path):
     until(lambda: directory_mib(path) <= 26 + OVERHEAD_MIB, "the release of the purged entries' disk space")
 
 
+@pytest.mark.slow
 def test_purge_releases_sst_files_created_by_restarts(store, path):
     def append_and_restart(count):
         for _ in range(count):
@@ -594,6 +596,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_sigkill(path):
     acked_index = 0
     for lines in (2, 40, 150):

@@ -138,6 +138,7 @@ def test_truncated_or_extended_file_is_rejected(tmp_path):
         assert_rejected(path, data + extra)
 
 
+@pytest.mark.slow
 def test_zeroed_removed_or_duplicated_range_is_rejected(tmp_path):
     path = write_snapshot_file(tmp_path)
     data = path.read_bytes()

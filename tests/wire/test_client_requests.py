@@ -198,6 +198,7 @@ def test_random_requests_pass_validation_or_raise_known_errors():
     assert 4_000 < valid_count < 18_000
 
 
+@pytest.mark.slow
 def test_corrupt_request_bytes_raise_only_known_errors():
     rng = random.Random(8)
     intact_body = b"".join(client.pack_request(op, 5, *arguments) for op, (arguments, _) in REQUESTS.items())

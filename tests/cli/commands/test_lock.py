@@ -51,6 +51,7 @@ def test_lock_serializes_commands_and_returns_their_exit_codes(live_node, run_li
     assert (result.code, result.err) == (3, "error: lock '/lock/turns' is not held\n")
 
 
+@pytest.mark.slow
 def test_forced_lock_release_kills_command_that_ignores_sigterm(live_node, run_live, spawn_cli):
     script = "trap '' TERM; sleep 1000 & echo $$ $!; wait; wait"
     holder = spawn_cli("elect", "/lock/broken", "--value", "b1", "--ttl", "3s", "--", "sh", "-c", script)

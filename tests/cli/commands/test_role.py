@@ -36,6 +36,7 @@ def run_checked(run, endpoint, monkeypatch):
     return call
 
 
+@pytest.mark.slow
 def test_password_user_is_managed_without_access_key(run_checked, tmp_path):
     run_checked("user", "add", "plain", "--no-key", "--read", "/a")
     assert run_checked("user", "list", "-o", "simple").out == "plain\t\t/a\t\t\n"

@@ -33,6 +33,7 @@ def read_line(process):
     return os.read(process.stdout.fileno(), 65536).decode()
 
 
+@pytest.mark.slow
 def test_watch_flushes_each_event_and_exits_after_count(node, watch):
     process = watch("/a", "--prefix", "--count", "3")
     node.send_frame(wire.FRAME_EVENTS, (put_event("/a/1", b'{"x":1}', 2),), 2, False)
@@ -42,6 +43,7 @@ def test_watch_flushes_each_event_and_exits_after_count(node, watch):
     assert (out, err, process.returncode) == ("delete\t3\t/a/1\nput\t3\t/ab\t1\n", "", 0)
 
 
+@pytest.mark.slow
 def test_json_output_is_one_object_per_line(node, watch):
     process = watch("/a", "--prefix", "--count", "1", "-o", "json", "--from-revision", "2")
     assert node.requests_for("watch")[0][wire.ARGS + 1] == 2
@@ -56,6 +58,7 @@ def test_json_output_is_one_object_per_line(node, watch):
     )
 
 
+@pytest.mark.slow
 def test_watch_runs_exec_command_for_each_change_until_it_fails(node, watch):
     """The error names the revision to resume from, so that no change is missed."""
     command = 'echo "$DANUBE_RAFT_EVENT $DANUBE_RAFT_EVENT_KEY $(cat)"; test $DANUBE_RAFT_EVENT_REVISION != 3'
@@ -71,6 +74,7 @@ def test_watch_runs_exec_command_for_each_change_until_it_fails(node, watch):
     assert process.returncode == 1
 
 
+@pytest.mark.slow
 def test_watch_without_prefix_matches_only_the_exact_key(node, watch):
     process = watch("/a", "--count", "1")
     node.send_frame(wire.FRAME_EVENTS, (put_event("/ab", b"1", 2), put_event("/a", b"2", 2)), 2, False)
@@ -78,6 +82,7 @@ def test_watch_without_prefix_matches_only_the_exact_key(node, watch):
     assert out == "put\t2\t/a\t2\n"
 
 
+@pytest.mark.slow
 def test_ctrl_c_exits_with_code_0(node, watch):
     process = watch("/a")
     node.send_frame(wire.FRAME_EVENTS, (put_event("/a", b"2", 2),), 2, False)
@@ -87,6 +92,7 @@ def test_ctrl_c_exits_with_code_0(node, watch):
     assert (out, err, process.returncode) == ("", "", 0)
 
 
+@pytest.mark.slow
 def test_compacted_revision_exits_with_error(node, watch):
     process = watch("/a", "--from-revision", "1")
     node.fail_stream(errors.Compacted("events up to revision 30 are compacted", 30))
@@ -110,5 +116,6 @@ def test_simple_and_table_output_escape_control_characters(node, watch):
         node.requests.clear()
 
 
+@pytest.mark.slow
 def test_key_with_trailing_slash_prints_prefix_hint(watch):
     assert "use --prefix" in watch("/topics/").stderr.readline()

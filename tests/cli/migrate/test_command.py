@@ -60,6 +60,7 @@ def test_missing_dump_file_is_named_in_error(run):
     assert run("import", "keys.json").err == "error: keys.json: No such file or directory\n"
 
 
+@pytest.mark.slow
 def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp_path):
     """No ID that the old cluster allocated is allocated again."""
     high_id = 5_000_000_000  # a cluster that was recovered from a backup continues 2^32 higher

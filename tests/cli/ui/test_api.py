@@ -69,6 +69,7 @@ def test_server_requires_token_and_loopback_host(server):
     assert fetch(server.address, Host="attacker.example:80")[0] == 404
 
 
+@pytest.mark.slow
 def test_browser_is_launched_with_private_redirect_file_not_token_url(run_live, spawn_cli, tmp_path):
     browser = tmp_path / "browser"
     browser.write_text('#!/bin/sh\necho "$1"\n')

@@ -87,6 +87,7 @@ def test_key_of_another_cluster_is_recognized_on_a_hung_node(tmp_path):
         until(lambda: probe_client_port(address, server_key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
 
 
+@pytest.mark.slow
 def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path):
     """The node's handshake timeout stays as it is. After a slow greeting, the probe would outlast a shorter one."""
     keys, key_file = admin_key_file(tmp_path / "keys")

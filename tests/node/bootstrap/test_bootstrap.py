@@ -99,6 +99,7 @@ def test_nodes_started_minutes_apart_wait_for_each_other(order):
     assert await_single_cluster(world) == {10, 20, 30}
 
 
+@pytest.mark.slow
 def test_unreachable_seed_is_logged_repeatedly(caplog):
     world = BootstrapWorld(2)
     host_1, host_2, host_3 = world.hosts
@@ -123,6 +124,7 @@ def test_unreachable_seed_is_logged_repeatedly(caplog):
 # ---------------------------------------------------------------- lists
 
 
+@pytest.mark.slow
 def test_seed_list_mismatch_is_reported_with_both_lists():
     world = BootstrapWorld(3)
     host_1, host_2, host_3 = world.hosts
@@ -397,6 +399,7 @@ def test_initialiser_with_shorter_seed_list_omits_unlisted_nodes():
     assert "danube-raft members add h3:1" in host_3.waiting
 
 
+@pytest.mark.slow
 def test_losing_bootstrap_initialiser_blocks_members_until_they_are_wiped():
     world = BootstrapWorld(14, node_ids=[10, 20, 30])
     host_1, host_2, host_3 = world.hosts

@@ -100,6 +100,7 @@ def test_delete_makes_room_without_a_manual_compaction(caplog):
     assert caplog.text.count("compacting the history regardless of its retention") == 1
 
 
+@pytest.mark.slow
 def test_refill_after_many_deletes_is_not_rejected():
     cluster, leader, _, _ = start_cluster()
     fill(cluster, leader)

@@ -278,6 +278,7 @@ def test_renewed_files_apply_without_a_restart(tmp_path, certificates, role):
         assert keys.result(WAIT_S) == KEYS
 
 
+@pytest.mark.slow
 def test_stalled_and_garbage_connections_do_not_block_a_delivery(tmp_path, certificates, monkeypatch):
     for module in (channel, receiver):
         monkeypatch.setattr(module, "IO_TIMEOUT_S", 10 * WAIT_S)

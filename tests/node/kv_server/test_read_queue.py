@@ -111,6 +111,7 @@ def test_queued_reads_of_closed_connection_are_dropped():
     assert len(node.replies[ENVELOPE]) == 50
 
 
+@pytest.mark.slow
 def test_long_scan_at_past_revision_spans_several_loop_iterations():
     """The read has to skip ten thousand keys that did not exist at that revision."""
     node = node_with_keys(1, turn_work_max=10_000)

@@ -113,6 +113,7 @@ def test_snapshot_captures_state_at_fork(files):
     assert job.pid == 0
 
 
+@pytest.mark.slow
 def test_child_deletes_old_snapshots(files, tmp_path):
     """Deleting them in the parent would block it."""
     machine = Machine()

@@ -498,6 +498,7 @@ def test_reply_to_closed_connection_is_reported(context):
     port.close()
 
 
+@pytest.mark.slow
 def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
     """A later watch frame that arrived without an earlier one would leave an undetected gap."""
     address, counters = free_address(), Counter[str]()
