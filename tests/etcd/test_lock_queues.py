@@ -122,7 +122,7 @@ def count_lines_of_handovers(method, waiter_count):
 @pytest.mark.parametrize("method", JOIN_METHODS)
 def test_handover_costs_the_same_with_1000_waiters_as_with_10(method):
     """The lines of the port's procedures and of all three nodes count."""
-    assert count_lines_of_handovers(method, 1_000) < 1.15 * count_lines_of_handovers(method, 10)
+    assert count_lines_of_handovers(method, 1_000) < 1.05 * count_lines_of_handovers(method, 10)
 
 
 @pytest.mark.slow
