@@ -54,9 +54,9 @@ def test_released_levels_apply_a_log_as_the_release_does(version):
 # ---------------------------------------------------------------- leases
 
 
-def lock_holder(sender):
+def lock_holder(sender, level=limits.FEATURE_LEVEL):
     """Return a store in which the user `app` holds the lock /a/lock with its own lease."""
-    store = Driver()
+    store = Driver(level)
     store.execute("user_set", "app", (), ("/a", "/b"))
     store.execute("user_key_add", "app", "host", ACCESS_KEY)
     for command in (("lease_grant", 1_000), ("lock", "/a/lock", LEASE_ID), ("lease_keep_alive", (LEASE_ID,))):
@@ -69,8 +69,9 @@ def statuses(store, sender, *commands):
 
 
 @credentials
-def test_lock_expires_after_holder_loses_write_permission(sender):
-    store = lock_holder(sender)
+@pytest.mark.parametrize("level", [4, limits.FEATURE_LEVEL])
+def test_lock_expires_after_holder_loses_write_permission(sender, level):
+    store = lock_holder(sender, level)
     store.execute("user_set", "app", (), ("/b",))
     store.tick(600)
     assert statuses(store, sender, *WRITES, LIST_KEYS) == [DENIED] * 6
