@@ -14,7 +14,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     # The tests run as root in a privileged container, because some of them mount file systems, create namespaces or
     # trace processes.
     container:
