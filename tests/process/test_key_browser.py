@@ -20,6 +20,8 @@ from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
 
+BUSY_TIMEOUT_MS = 60_000
+"""The node shares the disk and the CPU with the browser and with other tests."""
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 360, "height": 720}
 SERVICES = [
     {"name": f"service-{n}", "port": 8000 + n, "tls": n % 3 == 0, "owner": None, "zones": ["eu-1", "eu-2"]}
@@ -54,7 +56,7 @@ pytestmark = [
 def web_ui(tmp_path_factory):
     with (
         embedded_node(tmp_path_factory.mktemp("browser") / "data") as node,
-        MetadataStore(node.endpoint, raw=True) as store,
+        MetadataStore(node.endpoint, raw=True, timeout_ms=BUSY_TIMEOUT_MS) as store,
         UiServer(0, UiApi(store, node.endpoint)) as server,
     ):
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
