@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from optional_tools import require_tool
 from ports import free_ports
 from real_cluster import Guard
 from real_node import START_S, embedded_node, until
@@ -89,6 +90,7 @@ def start_etcd(find_executable, tmp_path):
             client, peer = free_ports(2)
             url, variables = f"{'https' if tls else 'http'}://127.0.0.1:{client}", {}
             if tls:
+                require_tool("openssl")
                 subprocess.run(["bash", "-ec", CERTIFICATES], cwd=tmp_path, check=True, capture_output=True, timeout=60)
                 files = {"CACERT": "ca.pem", "CERT": "root.pem", "KEY": "root.key"}
                 variables = {f"ETCDCTL_{name}": str(tmp_path / file) for name, file in files.items()}
