@@ -19,10 +19,21 @@ class EventTimeout(Livelock):
 
 
 @contextmanager
-def cpu_time_limit(seconds):
-    """Raise EventTimeout in the block after it has used this much CPU time. Works only in the main thread."""
-    previous_handler = signal.signal(signal.SIGVTALRM, _raise_timeout)
-    signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
+def cpu_time_limit(seconds, read_virtual_time=lambda: 0):
+    """Raise EventTimeout in the block if it uses this much CPU time while the virtual time stands still.
+
+    Works only in the main thread.
+    """
+    last_virtual_time = read_virtual_time()
+
+    def check_progress(signal_number, frame):
+        nonlocal last_virtual_time
+        if read_virtual_time() == last_virtual_time:
+            _raise_timeout(signal_number, frame)
+        last_virtual_time = read_virtual_time()
+
+    previous_handler = signal.signal(signal.SIGVTALRM, check_progress)
+    signal.setitimer(signal.ITIMER_VIRTUAL, seconds, seconds)
     try:
         yield
     finally:

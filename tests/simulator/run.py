@@ -27,7 +27,7 @@ MAX_FAILURE_SIGNATURE_CHARS = 80
 REVERTED_DISK_SEED_INTERVAL = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
 CPU_LIMIT_S = 60.0
-"""CPU time after which a simulation is considered hung. Each virtual second adds one second."""
+"""CPU time at one virtual instant after which a simulation is hung. Each virtual second adds one for the checks."""
 
 
 class InsufficientCoverage(AssertionError):
@@ -77,7 +77,7 @@ def run_seed(options, print_trace_line=None):
     simulation = Simulation(options, print_trace_line)
     faults = simulation.nemesis.injected_faults
     try:
-        with cpu_time_limit(CPU_LIMIT_S + options.seconds):
+        with cpu_time_limit(CPU_LIMIT_S + options.seconds, lambda: simulation.schedule.now):
             simulation.run()
             report = _build_report(simulation)
             _check_run_had_leader_and_faults(report, simulation)

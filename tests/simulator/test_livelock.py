@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulator.livelock import cpu_time_limit
 from tests.simulator.run import Failure, run_seed
 from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure
@@ -56,6 +57,19 @@ def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, 
     assert isinstance(failure, Failure)
     assert failure.signature.startswith(signature)
     assert "replay with: scripts/simulate --seed 1" in format_failure(failure)
+
+
+def test_slow_run_is_not_hung_while_virtual_time_advances():
+    clock_reads = []
+
+    def read_virtual_time():
+        clock_reads.append(None)
+        return len(clock_reads)
+
+    with cpu_time_limit(0.01, read_virtual_time):
+        while len(clock_reads) < 10:
+            sum(range(1_000))
+    assert len(clock_reads) >= 10
 
 
 # ---------------------------------------------------------------- workers
