@@ -152,6 +152,16 @@ class Node:
             core._state.config = replace(core._state.config, append_max_bytes=max_bytes)
         return True
 
+    def raise_snapshot_chunk_size(self, chunk_bytes):
+        """Raise `snapshot_chunk_bytes` to `chunk_bytes`, without a restart. Returns whether it was lower."""
+        if self._config.snapshot_chunk_bytes >= chunk_bytes:
+            return False
+        self._config = replace(self._config, snapshot_chunk_bytes=chunk_bytes)
+        if self.is_up:
+            sender = self._consensus._snapshot_coordinator._sender
+            sender._config = replace(sender._config, snapshot_chunk_bytes=chunk_bytes)
+        return True
+
     def _increment_coverage_counter(self, counter_name):
         self.counts[counter_name] += 1
 

@@ -128,6 +128,8 @@ SLOW_MESSAGE_DELAY_US = 1_500 * MS
 """The latency of a straggler, which exceeds the timeout of its first attempt."""
 WRITE_TIMEOUT_MS = 2_000
 """The time for one attempt that times out on a dead node, and one retry."""
+SECOND_TRY_CHUNK_BYTES = 10_000
+"""The largest of the snapshot chunks that a seed chooses for small values."""
 CATCH_UP_TIMEOUT_MS = 60_000
 """The time to transfer the largest simulated state in the smallest chunks over the slowest links."""
 MESSAGE_DELAY_ALLOWANCE_MS = 1_000
@@ -472,22 +474,23 @@ class Simulation:
         )
 
     def _wait_for_membership(self):
-        """Wait for the membership to settle. A seed with an invalid append limit gets a second try with a valid one.
+        """Wait for the membership to settle. A seed with tiny appends or chunks gets a second try with larger ones.
 
-        With appends of 300 bytes, a joining node may copy the log no faster than the clients extend it. The leader is
-        then right not to add it.
+        With appends of 300 bytes or snapshot chunks of 200, a joining node may copy the data no faster than the clients
+        extend it. The leader is then right not to add it.
         """
         self._wait_for(
             "the membership to match the running nodes",
             MEMBER_CHANGES_TIMEOUT_MS,
             self.member_changes.is_settled,
-            self._raise_invalid_append_limits,
+            self._raise_tiny_transfer_limits,
         )
 
-    def _raise_invalid_append_limits(self):
-        """Raise `append_max_bytes` to the lowest value that a real node accepts. Returns whether any node had less."""
+    def _raise_tiny_transfer_limits(self):
+        """Raise `append_max_bytes` to the lowest valid value, and the chunk size. Returns whether a node had less."""
         (setting,) = (field for field in fields(self.settings.config) if field.name == "append_max_bytes")
         were_raised = [node.raise_append_limit(setting.metadata["low"]) for node in self.nodes.values()]
+        were_raised += [node.raise_snapshot_chunk_size(SECOND_TRY_CHUNK_BYTES) for node in self.nodes.values()]
         return any(were_raised)
 
     def _wait_for_watches(self, description, timeout_ms, is_condition_met, read_watch_revisions):
