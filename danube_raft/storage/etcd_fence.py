@@ -37,7 +37,7 @@ To return to etcd, follow docs/guides/etcd-data.md in the documentation of danub
 
 
 def format_text(revision: int | None = None) -> bytes:
-    """The text of `snap/db`. `revision` is that of the conversion, 0 if it is unknown, and None if there was none."""
+    """The text of `snap/db`. `revision` is the converted revision, 0 if unknown, and None without a conversion."""
     if revision is None:
         conversion = ""
     elif revision:
@@ -61,7 +61,7 @@ def has_etcd_data(member_dir: Path) -> bool:
 def fence_wal(member_dir: Path) -> None:
     """Keep etcd from starting, and leave its files readable. Idempotent."""
     if not has_fence(member_dir):
-        # The way back to etcd gives this name's file to etcd, so it must not be that of an earlier conversion.
+        # The way back to etcd restores this file, so it must not hold the database of an earlier conversion.
         move_aside(member_dir / KEPT_DATABASE)
     for path in (member_dir, member_dir / "wal", member_dir / WAL_FENCE):
         DISK.make_directory(path)

@@ -773,7 +773,7 @@ class AsyncMetadataStore(AsyncStoreBase):
 
         Args:
             node_id: The ID of the member.
-            report: `"status"`, `"diagnostics"` or `"usage"`. The result is that of the method with this name.
+            report: `"status"`, `"diagnostics"` or `"usage"`. The result is what the method of this name returns.
             endpoint: The node that fetches the report. Defaults to any node.
 
         Raises:
