@@ -17,6 +17,7 @@ from typing import Annotated, Any
 import typer
 from typer.main import get_command
 
+from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
 
 from . import ui
@@ -230,6 +231,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command line and exit."""
     configure_stdout_encoding()
     reset_inherited_state()
+    defer_garbage_collection()
     try:
         code = _run(sys.argv[1:] if arguments is None else arguments)
     except BrokenPipeError:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid, Fatal, RemovedFromCluster
 from danube_raft.node.system import logs
+from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
 
 from .config_file import read_options_file
@@ -42,6 +43,7 @@ log = logging.getLogger("danube_raft.etcd_command")
 def main() -> None:
     """Run the command and exit."""
     reset_inherited_state()
+    defer_garbage_collection()
     raise SystemExit(_run(sys.argv[1:]))
 
 

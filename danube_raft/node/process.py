@@ -1,6 +1,6 @@
-"""Entry point of the child processes: `python -m danube_raft.node.process NAME DATA-DIR`.
+"""Entry point of the child processes: `main`, which the fork server calls with the arguments `NAME DATA-DIR`.
 
-The command line identifies the process in `ps`; the directory is there for no other purpose. The child reads its
+The arguments identify the process in `ps`; the directory is there for no other purpose. The child reads its
 `Boot` as one line from standard input. The supervisor keeps that pipe open, and the child shuts down gracefully when
 it closes. The child also arranges for the kernel to kill it if the supervisor dies.
 
@@ -24,8 +24,9 @@ from typing import NoReturn, cast
 from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, PROCESSES, SUPERVISOR
-from danube_raft.node.system import logs
+from danube_raft.node.system import logs, prctl
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
+from danube_raft.node.system.allocator import configure_allocator
 from danube_raft.node.system.child_process import prepare_child, read_request
 from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_address, open_context
@@ -35,6 +36,8 @@ from danube_raft.wire.local import FailureReport
 
 log = logging.getLogger("danube_raft.process")
 
+GC_THRESHOLD = 700
+"""The number of new objects that starts a garbage collection. It is low, so that each collection is short."""
 FREEZE_GC_THRESHOLD_FACTOR = 2
 """A change is large if it leaves more new objects than this multiple of the garbage collection threshold."""
 
@@ -121,10 +124,10 @@ def run(process_name: str, boot: Boot) -> int:
     return 0
 
 
-def main() -> int:
-    """Read the setup from standard input, prepare the process and run it."""
+def _prepare_and_run(process_name: str, data_dir: str) -> int:
     os.umask(0o077)
-    process_name = sys.argv[1]
+    configure_allocator()
+    prctl.set_command_line([f"dr-{process_name}", data_dir])
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
     boot = Boot.from_request(read_request())
@@ -142,13 +145,19 @@ def main() -> int:
         from danube_raft.node.etcd.process import serve  # noqa: PLC0415 -- the others do not need its libraries
 
         return serve(boot)
+    gc.set_threshold(GC_THRESHOLD)
     gc.callbacks.append(_freeze_gc_survivors)
     return run(process_name, boot)
 
 
-if __name__ == "__main__":
+def main() -> int:
+    """Read the setup from standard input, prepare the process and run it."""
     try:
-        sys.exit(main())
-    except Exception as uncaught_error:
-        exit_if_out_of_memory(uncaught_error)
+        return _prepare_and_run(*sys.argv[1:])
+    except Exception as error:
+        exit_if_out_of_memory(error)
         raise
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -54,6 +54,7 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.system import logs
 from danube_raft.node.system.child_process import ERROR, read_request, send_message
+from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.output import relay_standard_streams
@@ -72,7 +73,17 @@ from danube_raft.wire.credentials import ClusterKey
 DATA_DIR_LOCK_WAIT_MS = 10_000
 """How long a new start waits for the lock, which the children of a killed supervisor hold until they detect its death.
 
-On a busy machine, a child that is still importing its modules needs seconds to do so."""
+On a busy machine, that can take seconds."""
+
+CORE_PROCESS_MODULES = (
+    "danube_raft.node.process",
+    "danube_raft.node.log_writer.handler",
+    "danube_raft.node.consensus.handler",
+    "danube_raft.node.kv_server.handler",
+    "danube_raft.storage.log_store",
+)
+ETCD_PROCESS_MODULES = ("danube_raft.node.etcd.process",)
+"""The fork server imports these modules once for all processes."""
 
 log = logging.getLogger("danube_raft.bootstrap")
 
@@ -290,8 +301,13 @@ def serve(config: Config, application_pipe: int | None = None, view: NodeView | 
 
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     """
+    with closing(ForkServer()) as fork_server:
+        fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
+        return _supervise(config, application_pipe, view or NodeView(), fork_server)
+
+
+def _supervise(config: Config, application_pipe: int | None, view: NodeView, fork_server: ForkServer) -> int:
     original_umask = os.umask(0o077)
-    view = view or NodeView()
     view.log_relay = relay_standard_streams(logs.format_drop_warning)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
@@ -323,7 +339,8 @@ def serve(config: Config, application_pipe: int | None = None, view: NodeView | 
         if data_dir.path != Path(config.data_dir):
             ConvertedDir(config.data_dir).fence_store()
         running.enter_context(schedule_backups(config, view))
-        Supervisor(config, data_dir, stop_descriptors, view, keys, application_pipe is not None, systemd).run()
+        is_embedded = application_pipe is not None
+        Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server).run()
         return stop_request.exit_code
 
 

@@ -130,5 +130,5 @@ def test_future_dated_backup_is_reported_and_postpones_nothing(tmp_path):
         node.start()
         until(lambda: node.count_in_log("written and verified"), "a backup")
         until(lambda: "dated in the future" in node.run("doctor", "--endpoints", node.endpoint).stdout, "the warning")
-        until(lambda: len(node.processes()) == 1 + len(PROCESSES), "the backup process to exit")
+        until(lambda: len(node.processes()) == 2 + len(PROCESSES), "the backup process to exit")
     assert len(list(directory.glob("*.snap"))) == 2

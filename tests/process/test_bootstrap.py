@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from ports import free_ports
 from real_cluster import ClusterNode, Guard
-from real_node import WAIT_S, is_within_limit, until
+from real_node import PROCESSES, WAIT_S, is_within_limit, until
 
 from danube_raft import Node, errors
 
@@ -63,7 +63,7 @@ def test_three_nodes_wait_for_each_other_and_bootstrap(tmp_path):
         await_log(node_2, f"waiting for {node_3.raft_endpoint} to respond")
         await_log(node_1, f"waiting for {node_3.raft_endpoint} to respond")
         assert not any((node.data_dir / "founding.json").exists() for node in nodes)
-        assert [len(node.processes()) for node in (node_1, node_2)] == [1, 1]
+        assert not any(node.child(name) for node in (node_1, node_2) for name in PROCESSES)
         node_3.spawn()
         for node in nodes:
             await_serving(node)

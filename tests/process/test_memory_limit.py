@@ -15,40 +15,40 @@ pytestmark = pytest.mark.process
 
 VALUE = "v" * 1_000_000
 FRAME_LIMIT_HOOK = """
-import sys
+import os, sys
+import zmq
+from danube_raft.node.transport import local_edge
 
-if {process_name!r} in sys.orig_argv:
-    import zmq
-    from danube_raft.node.transport import local_edge
+bind_or_connect = local_edge.bind_or_connect
 
-    bind_or_connect = local_edge.bind_or_connect
-
-    def limit_frames(socket, *arguments):
+def limit_frames(socket, *arguments):
+    if {process_name!r} in sys.argv and os.path.exists(__file__):
         socket.setsockopt(zmq.MAXMSGSIZE, 500_000)
-        bind_or_connect(socket, *arguments)
+    bind_or_connect(socket, *arguments)
 
-    local_edge.bind_or_connect = limit_frames
+local_edge.bind_or_connect = limit_frames
 """
 """A sitecustomize module. libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
 REPORT_FAULT_HOOK = """
-import atexit, os, signal, sys
+import os, signal, sys
+from danube_raft.node.transport.local_edge import LocalEdge
+from danube_raft.wire.local import ProgressReport
 
-if {process_name!r} in sys.orig_argv:
-    from danube_raft.node.transport.local_edge import LocalEdge
-    from danube_raft.wire.local import ProgressReport
+send = LocalEdge.send
+existed_at_fork = []
+os.register_at_fork(after_in_child=lambda: existed_at_fork.append(os.path.exists(__file__)))
 
-    send = LocalEdge.send
+def send_with_fault(edge, messages):
+    is_armed = {process_name!r} in sys.argv and existed_at_fork[-1] and not os.path.exists(__file__)
+    if is_armed and ProgressReport in map(type, messages):
+        {fault}
+    return send(edge, messages)
 
-    def send_with_fault(edge, messages):
-        if not os.path.exists(__file__) and ProgressReport in map(type, messages):
-            {fault}
-        return send(edge, messages)
-
-    LocalEdge.send = send_with_fault
+LocalEdge.send = send_with_fault
 """
-"""A sitecustomize module. Once its file is deleted, it executes `fault` before each progress report."""
+"""A sitecustomize module. Once its file is deleted, a running process executes `fault` before each progress report."""
 SKIP_FRAME = "edge._sent_frame_count += 1"
-CRASH_WITH_ENDLESS_CLEANUP = "atexit.register(signal.pause); raise KeyError('injected')"
+CRASH_WITH_ENDLESS_CLEANUP = "LocalEdge.close = lambda _: signal.pause(); raise KeyError('injected')"
 
 
 class LimitedNode(RealNode):

@@ -19,38 +19,24 @@ def with_a_pipe_that_stays_open(parent):
 prctl.die_with_parent = with_a_pipe_that_stays_open
 """
 
-CHILD_SCRIPT = """
-import os, sys
-from danube_raft.node import process
-from danube_raft.node.system import prctl
-{}
-sys.exit(process.main())
-"""
-
 NODE_SCRIPT = """
-import subprocess, sys
+import os, sys
+from danube_raft.node.system import prctl
 from danube_raft_cli.main import main
-
-popen = subprocess.Popen
-
-def child(command, **how):
-    assert command[1:4] == ["-P", "-m", "danube_raft.node.process"], command
-    return popen([command[0], "-P", "-c", {!r}, *command[4:]], **how)
-
-subprocess.Popen = child
+{}
 sys.argv[0] = "danube-raft"
 main()
 """
 
 
 class PatchedNode(RealNode):
-    """A node whose child processes run `patch` first, which disables one mechanism."""
+    """A node that runs `patch` first. Its children inherit the patch, which disables one mechanism."""
 
     patch = ""
 
     def command(self, *arguments):
         """Return a command line that patches the child processes."""
-        return [sys.executable, "-c", NODE_SCRIPT.format(CHILD_SCRIPT.format(self.patch)), *arguments]
+        return [sys.executable, "-c", NODE_SCRIPT.format(self.patch), *arguments]
 
 
 @pytest.mark.parametrize("patch", [PIPE_ONLY, SIGNAL_ONLY], ids=["pipe", "signal"])

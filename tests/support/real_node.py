@@ -164,8 +164,7 @@ class RealNode:
     def child(self, name):
         for process in self.processes()[1:]:
             try:
-                # The kv-server's forked snapshot writer has the same command line as the kv-server.
-                if process.cmdline()[4:5] == [name] and process.ppid() == self.process.pid:
+                if process.name() == f"dr-{name}" and process.ppid() == self.process.pid:
                     self._tracked.add(process)
                     return process
             except psutil.NoSuchProcess:

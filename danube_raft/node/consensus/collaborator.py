@@ -4,8 +4,9 @@ A collaborator implements one feature around the Raft core. It declares the mess
 hooks that it needs. `handler.py` builds its dispatch tables from a list of collaborators, and calls each hook in the
 order of that list.
 
-**Ordinary writes and reads call no hook.** `steer` and `housekeep` run only when housekeeping is due: at a timer, after
-any message that does not concern writes or reads, and with the first message after a heartbeat interval has passed.
+**Ordinary writes and reads call no hook.** `before_output` and `run_housekeeping` run only when housekeeping is due: at
+a timer, after any message that does not concern writes or reads, and with the first message after a heartbeat interval
+has passed.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ class Collaborator:
     observed_raft_messages: Mapping[type, RaftObserver] = {}
     """Functions that see a Raft message before the core does. Only the leader of its term sees a HeartbeatReply."""
 
-    def steer(self, core: Core, now: int) -> None:
+    def before_output(self, core: Core, now: int) -> None:
         """Act on the core before its output is taken, so that the effects leave in this event-loop iteration."""
 
-    def housekeep(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that is due. The log-writer has been sent every write of the core so far."""
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        """Return when housekeeping must run even if no message arrives. Called after `housekeep`."""
+        """Return when housekeeping must run even if no message arrives. Called after `run_housekeeping`."""
         return NEVER
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:

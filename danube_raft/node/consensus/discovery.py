@@ -121,7 +121,7 @@ class Discovery(Collaborator):
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
 
-    def housekeep(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
         for receiver, join in self._probe_and_collect_joins(core, now):
             if receiver == self._identity.node_id:
                 self._member_changes.on_join(core, receiver, self._identity.boot_epoch, join, now)

@@ -83,7 +83,7 @@ class DiskSpace(Collaborator):
                     extra={"fields": log_fields},
                 )
 
-    def steer(self, core: Core, now: int) -> None:
+    def before_output(self, core: Core, now: int) -> None:
         """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
         core.low_space = self.is_low
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:

@@ -88,7 +88,7 @@ class CommitIndexSender(Collaborator):
         self._outbox = state.outbox
         self.sent_index = 0
 
-    def housekeep(self, core: Core, now: int) -> None:  # noqa: ARG002
+    def run_housekeeping(self, core: Core, now: int) -> None:  # noqa: ARG002
         if core.commit_index > self.sent_index and not core.passive:
             self.sent_index = core.commit_index
             self._outbox.append((LOG, local.CommitIndex(core.commit_index)))
@@ -150,7 +150,7 @@ class Consensus(Handler):
             LeaderlessLogger(nodes),
             self._commit_index_sender,
             self._discovery,
-            # Must follow the collaborators that change addresses in `housekeep`.
+            # Must follow the collaborators that change addresses in `run_housekeeping`.
             nodes,
             self._history_check,
             self._history_responder,
@@ -219,7 +219,7 @@ class Consensus(Handler):
             core.tick(now)
         if now >= state.housekeeping_due_at:
             for collaborator in self._collaborators:
-                collaborator.steer(core, now)
+                collaborator.before_output(core, now)
         peer_messages = self._dispatch_raft_output(core, now)
         if self._history_check.is_due:
             self._history_check.tick(core, now)
@@ -248,7 +248,7 @@ class Consensus(Handler):
         if state.feature_level >= features.COMMIT_OFFERS:
             core.enable_commit_offers()
         for collaborator in self._collaborators:
-            collaborator.housekeep(core, now)
+            collaborator.run_housekeeping(core, now)
         self._housekeeping_deadline = min([collaborator.next_timer(core) for collaborator in self._collaborators])
         is_busy = state.boot.read_only or not self._snapshot_coordinator.is_idle(core)
         state.housekeeping_due_at = (

@@ -94,7 +94,7 @@ class KnownNodes(Collaborator):
         self.configuration = configuration if configuration.members else self._bootstrap_configuration
         self._node_id_by_address.clear()
         self._have_peers_changed = True
-        self.housekeep(core, now)
+        self.run_housekeeping(core, now)
 
     def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
         """Record a committed configuration reported by the node at `address`.
@@ -177,7 +177,7 @@ class KnownNodes(Collaborator):
             self._joining_members = joining_members
             self._have_peers_changed = True
 
-    def housekeep(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
         committed_index, _ = core.committed_configuration
         if 0 < self.remote_configuration.entry_index <= committed_index:
@@ -387,7 +387,7 @@ class LeaderlessLogger(Collaborator):
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         return self._next_warning_at
 
-    def housekeep(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
         if core.leader_id:
             self._next_warning_at = NEVER
         elif self._next_warning_at == NEVER:

@@ -158,7 +158,7 @@ class MemberChanges(Collaborator):
             node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.last_index, now)
             self._connect_joining_nodes()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
-        # before `steer` has seen the change.
+        # before `before_output` has seen the change.
         core.set_joining(sender, now)
         node.last_join_at, node.join = now, join
         self._catch_up_check_at = min(self._catch_up_check_at, now + CATCH_UP_CHECK_INTERVAL_MS)
@@ -182,7 +182,7 @@ class MemberChanges(Collaborator):
         responder = None if probe_result is None else probe_result.info
         return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
 
-    def steer(self, core: Core, now: int) -> None:
+    def before_output(self, core: Core, now: int) -> None:
         """Admit the joining nodes that have caught up."""
         if now < self._catch_up_check_at:
             return

@@ -43,7 +43,7 @@ class MemoryCapacities(Collaborator):
         if capacity_bytes > 0 and node_id != self._node_id:
             self._capacity_and_expiry_by_peer[node_id] = (capacity_bytes, now + REPORT_LIFETIME_MS)
 
-    def steer(self, core: Core, now: int) -> None:
+    def before_output(self, core: Core, now: int) -> None:
         """Update the capacities that `core` sends to the other nodes."""
         core.memory_capacity_bytes = self._own_report.capacity_bytes
         if core.role == "leader":

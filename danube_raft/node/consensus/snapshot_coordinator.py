@@ -86,7 +86,7 @@ class SnapshotCoordinator(Collaborator):
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         return {"snapshot_index": self._newest_index, "arriving_snapshot_index": self._receiver.arriving_index}
 
-    def housekeep(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
         """Act on the messages received."""
         is_kv_state_loaded, leader_term_starts = self._state.is_kv_state_loaded, self._state.leader_term_starts
         self._choose_startup_snapshot(core)
@@ -106,7 +106,7 @@ class SnapshotCoordinator(Collaborator):
             self._purge_log(core, pinned_index, now)
 
     def is_idle(self, core: Core) -> bool:
-        """Whether `housekeep` has nothing to do."""
+        """Whether `run_housekeeping` has nothing to do."""
         return not (
             core.needs_snapshot
             or self._should_purge_log

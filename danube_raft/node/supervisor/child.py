@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from danube_raft.errors import DanubeRaftError, Fatal, code_name
 from danube_raft.node.supervisor.view import ProcessView
+from danube_raft.node.system.fork_server import ChildProcess
 from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
 from danube_raft.node.transport.loop import drain
 from danube_raft.wire.local import Message
@@ -32,7 +33,7 @@ class Child:
 
     def __init__(
         self,
-        process: subprocess.Popen[bytes],
+        process: ChildProcess,
         edge: LocalEdge,
         view: ProcessView,
         diagnose_exit: Callable[[int], DanubeRaftError | None] = lambda _: None,
@@ -105,7 +106,9 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
     """
     exited_children = [child for child in children if child.describe_exit()]
     failed_children = (child for child in exited_children if is_root_cause(child.error))
-    return next(failed_children, next((child for child in exited_children if child.process.returncode <= 0), None))
+    return next(
+        failed_children, next((child for child in exited_children if (child.process.returncode or 0) <= 0), None)
+    )
 
 
 def kill_failed_child(children: Sequence[Child]) -> Child | None:

@@ -94,7 +94,7 @@ class EtcdProcess:
         has_exited = child.describe_exit() is not None
         self._receive(child, now)
         # The exit can be visible before the error report arrives.
-        if has_exited and child.process.returncode > 0 and child.error is None:
+        if has_exited and (child.process.returncode or 0) > 0 and child.error is None:
             child.edge.socket.poll(ERROR_REPORT_WAIT_MS)
             self._receive(child, now)
         reason = child.describe_exit() if has_exited else None

@@ -46,8 +46,9 @@ from danube_raft.node.supervisor.outage_responder import reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
-from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request, start_child
-from danube_raft.node.system.memory import SystemMemory, read_resource_limits
+from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request
+from danube_raft.node.system.fork_server import ChildProcess, ForkServer
+from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import monotonic_ms
@@ -81,12 +82,6 @@ def _print_line(line: str) -> None:
         print(line, flush=True)  # noqa: T201
 
 
-def _child_environment() -> dict[str, str]:
-    # glibc reserves 64 MiB of address space for the heap of each thread, which RLIMIT_AS counts as used.
-    has_address_space_limit = any(limit.source == "RLIMIT_AS" for limit in read_resource_limits())
-    return ({"MALLOC_ARENA_MAX": "1"} if has_address_space_limit else {}) | os.environ
-
-
 class Supervisor:
     """Runs one node until shutdown, and keeps `view` up to date for /health, /ready and /metrics."""
 
@@ -99,11 +94,13 @@ class Supervisor:
         cluster_keys: tuple[ClusterKey, ...] = (),
         embedded: bool = False,
         systemd: Systemd | None = None,
+        fork_server: ForkServer | None = None,
     ) -> None:
         """`embedded` means that stdout is a pipe to the application that started the node (`embed/launcher.py`)."""
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
+        self._fork_server = fork_server or ForkServer()
         self._sent_diagnostics: SupervisorDiagnostics = {}
         """The `view.diagnostics` last sent to the kv-server."""
         self._cluster_keys = cluster_keys
@@ -238,16 +235,15 @@ class Supervisor:
         send_request(process, boot.to_request())
         return child
 
-    def _spawn(self, name: str) -> subprocess.Popen[bytes]:
+    def _spawn(self, name: str) -> ChildProcess:
         log_relay = self._view.log_relay
-        return start_child(
+        return self._fork_server.start_child(
             "danube_raft.node.process",
             name,
             self._config.data_dir,
             stderr=child_stderr_fd(),
             cwd=self._config.data_dir,
             pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
-            env=_child_environment(),
         )
 
     # ---------------------------------------------------------------- watch
