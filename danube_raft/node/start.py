@@ -301,18 +301,20 @@ def serve(config: Config, application_pipe: int | None = None, view: NodeView | 
 
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     """
+    systemd = Systemd(embedded=application_pipe is not None)
     with closing(ForkServer()) as fork_server:
         fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
-        return _supervise(config, application_pipe, view or NodeView(), fork_server)
+        return _supervise(config, application_pipe, view or NodeView(), systemd, fork_server)
 
 
-def _supervise(config: Config, application_pipe: int | None, view: NodeView, fork_server: ForkServer) -> int:
+def _supervise(
+    config: Config, application_pipe: int | None, view: NodeView, systemd: Systemd, fork_server: ForkServer
+) -> int:
     original_umask = os.umask(0o077)
     view.log_relay = relay_standard_streams(logs.format_drop_warning)
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
     stop_descriptors = (stop_request.descriptor,)
-    systemd = Systemd(embedded=application_pipe is not None)
     config = resolve_config(config, original_umask)
     check_libzmq()
     check_backup_settings(config)

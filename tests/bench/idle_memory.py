@@ -19,7 +19,7 @@ from tests.bench.scenarios import Measurement
 from tests.bench.systems import DANUBE, ETCD, Scale
 
 IDLE_S = 20.0
-MEMORY_FIELDS = {"resident": "VmRSS:", "anonymous": "RssAnon:"}
+MEMORY_FIELDS = {"resident": "Pss:", "anonymous": "Pss_Anon:"}
 
 
 def idle_memory(directory: Path, scale: Scale) -> Iterator[Measurement]:
@@ -31,7 +31,7 @@ def idle_memory(directory: Path, scale: Scale) -> Iterator[Measurement]:
             hold_for(IDLE_S * scale.share)
             processes = [member, *member.children(recursive=True)]
             for label, field in MEMORY_FIELDS.items():
-                total_kib = sum(_read_status_kib(process, field) for process in processes)
+                total_kib = sum(_read_memory_kib(process, field) for process in processes)
                 yield Measurement(f"{store}, {label} memory", total_kib / 1024, "MiB")
 
 
@@ -56,6 +56,6 @@ def _start_member(program: Path, data_dir: Path, stack: ExitStack) -> psutil.Pro
     return psutil.Process(process.pid)
 
 
-def _read_status_kib(process: psutil.Process, field: str) -> int:
-    words = Path(f"/proc/{process.pid}/status").read_text().split()
+def _read_memory_kib(process: psutil.Process, field: str) -> int:
+    words = Path(f"/proc/{process.pid}/smaps_rollup").read_text().split()
     return int(words[words.index(field) + 1])

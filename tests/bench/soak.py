@@ -205,7 +205,7 @@ def _run_window(cluster, load, seconds):
 def _resources(cluster):
     processes = _processes(cluster)
     return {
-        "memory": sum(process.memory_info().rss for process in processes) / 2**20,
+        "memory": sum(process.memory_full_info().pss for process in processes) / 2**20,
         "disk space": sum(_disk_bytes(node.data_dir) for node in cluster.nodes) / 2**20,
         "file descriptors": sum(process.num_fds() for process in processes),
     }

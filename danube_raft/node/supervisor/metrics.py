@@ -244,7 +244,7 @@ class NodeCollector(Collector):
         )
         memory_metric = GaugeMetricFamily(
             METRIC_PREFIX + "process_resident_memory_bytes",
-            "Resident memory of each process, in bytes.",
+            "Resident memory of each process, in bytes. Shared pages count proportionally (PSS).",
             labels=["process"],
         )
         cpu_metric = CounterMetricFamily(
@@ -267,12 +267,20 @@ class NodeCollector(Collector):
         for name, pid in pids.items():
             try:
                 process = psutil.Process(pid)
-                resident_bytes, cpu_times = process.memory_info().rss, process.cpu_times()
+                resident_bytes, cpu_times = _read_resident_bytes(process), process.cpu_times()
             except psutil.Error:
                 continue
             memory_metric.add_metric([name], resident_bytes)
             cpu_metric.add_metric([name], cpu_times.user + cpu_times.system)
         yield from (up_metric, memory_metric, cpu_metric)
+
+
+def _read_resident_bytes(process: psutil.Process) -> int:
+    """Return the PSS, or the RSS if the kernel withholds the PSS, as it does from a process with capabilities."""
+    try:
+        return process.memory_full_info().pss
+    except psutil.AccessDenied:
+        return process.memory_info().rss
 
 
 def _alarm_metric(report: ProcessStatus) -> Metric:

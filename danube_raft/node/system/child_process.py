@@ -20,12 +20,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final, Protocol
 
 from danube_raft import errors
-
-if TYPE_CHECKING:
-    from danube_raft.node.system.fork_server import ChildProcess
 
 PROGRESS: Final = "progress"
 WARNING: Final = "warning"
@@ -49,7 +46,12 @@ def start_child(module: str, *arguments: str, responds: bool = False, **options:
     )
 
 
-def send_request(child: ChildProcess, request: object) -> None:
+class _HasStdin(Protocol):
+    @property
+    def stdin(self) -> IO[bytes] | None: ...
+
+
+def send_request(child: _HasStdin, request: object) -> None:
     """Send a JSON value. If the child has exited, the caller learns that from its output or its exit code."""
     assert child.stdin is not None
     line = f"{json.dumps(request)}\n".encode()

@@ -19,6 +19,7 @@ import fcntl
 import gc
 import importlib
 import json
+import logging
 import os
 import signal
 import socket
@@ -33,12 +34,14 @@ from typing import IO, TypeAlias
 from danube_raft.node.system import prctl
 from danube_raft.node.system.child_process import start_child
 
-RESPONSE_TIMEOUT_S = 60.0
-"""The first response waits for the imports, which take seconds under a low CPU limit."""
+RESPONSE_TIMEOUT_S = 15.0
+"""Long enough for the imports under a low CPU limit, and shorter than the watchdog of the systemd unit."""
 MAX_REQUEST_BYTES = 1 << 16
 MAX_PASSED_FDS = 8
 MAX_WAIT_STEP_S = 0.02
 _END_OF_RESPONSE = b"."
+
+log = logging.getLogger("danube_raft.supervisor")
 
 
 class ForkedProcess:
@@ -107,7 +110,8 @@ class ForkServer:
         fd_by_number = {0: stdin_reader, 2: 2 if stderr is None else stderr} | {fd: fd for fd in pass_fds}
         try:
             pid = self._request_child([module, *arguments], cwd, fd_by_number)
-        except OSError:
+        except OSError as error:
+            log.warning("the fork server is unavailable, so processes start more slowly: %s", error)
             self.close()
             pid = 0
         finally:
@@ -127,7 +131,7 @@ class ForkServer:
             pid = 0
             while (response := self._socket.recv(MAX_REQUEST_BYTES)) != _END_OF_RESPONSE:
                 if not response:
-                    raise BrokenPipeError
+                    raise BrokenPipeError("it has exited")
                 pid = int(response)
         return pid
 
@@ -148,7 +152,9 @@ def _fork(work: Callable[[], int]) -> int:
     exit_code = 1
     try:
         exit_code = work()
-    except Exception as error:  # noqa: BLE001 -- reported as the interpreter would
+    except SystemExit as error:
+        exit_code = int(error.code or 0)
+    except BaseException as error:  # noqa: BLE001 -- reported as the interpreter would
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
         os._exit(exit_code)
@@ -181,6 +187,7 @@ def _serve(server_socket: socket.socket, parent_pid: int, modules: Sequence[str]
         # The child that needs a missing library reports it.
         with suppress(ImportError):
             importlib.import_module(module)
+    os.chdir("/")
     # A collection would write to every object, and so copy the shared pages. It could also finalize an object of the
     # supervisor, and close a descriptor whose number has been reused.
     gc.freeze()

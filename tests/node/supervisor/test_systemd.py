@@ -1,5 +1,6 @@
 """The systemd notifications of a real node. The test provides the notification socket."""
 
+import os
 import socket
 import tempfile
 import time
@@ -34,10 +35,14 @@ def receive_until(systemd, *prefixes):
     return messages
 
 
+def test_children_inherit_no_variable_of_systemd(systemd):
+    Systemd()
+    assert not {"NOTIFY_SOCKET", "WATCHDOG_USEC"} & set(os.environ)
+
+
 def test_systemd_is_notified_of_start_restart_and_stop(tmp_path, systemd):
     with RealNode(tmp_path / "data", progress_ms=100) as node:
         messages = receive_until(systemd, "READY=1", "STATUS=leader")
-        assert "NOTIFY_SOCKET" not in node.child("kv-server").environ()
         messages += receive_until(systemd, "WATCHDOG=1")
         node.kill_child("kv-server")
         messages += receive_until(systemd, "STATUS=restarting: ")
