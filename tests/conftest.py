@@ -5,6 +5,7 @@ import gc
 import inspect
 import itertools
 import os
+import random
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +33,8 @@ os.environ["DANUBE_RAFT_PROGRESS"] = "off"
 # The plugin's fixtures choose ports at random, and could take a port that another worker has chosen but not bound yet.
 pytest_plugin.FIRST_PORT, pytest_plugin.LAST_PORT = WORKER_PORTS.start, WORKER_PORTS.stop
 
+# With the default of 700, the garbage collector takes a fifth of the time of pytest's collection.
+gc.set_threshold(20_000)
 
 COROUTINE_TIMEOUT_S = 180
 PROCESS_TESTS = Path(__file__).parent / "process"
@@ -63,6 +66,18 @@ def threads():
     threads = ThreadPoolExecutor(32)
     yield threads
     threads.shutdown(wait=False)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let each worker of pytest-xdist import the files in a different order, so that only one of them compiles a file.
+
+    `pytest_collection_modifyitems` restores a common order.
+    """
+    report = yield
+    if isinstance(collector, pytest.Directory) and hasattr(collector.config, "workerinput"):
+        random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
+    return report
 
 
 def _starts_real_nodes(item):

@@ -47,6 +47,7 @@ def test_skipped_test_fails_in_ci_unless_allowed(tmp_path, ci, reason, summary):
     assert completed.returncode == ("failed" in summary)
 
 
+@pytest.mark.slow
 def test_skips_are_summarized_by_tool_and_uses_are_recorded(tmp_path, monkeypatch):
     monkeypatch.setenv("TOOL_USES_FILE", str(tmp_path / "uses"))
     (tmp_path / "test_tools.py").write_text(

@@ -103,6 +103,7 @@ def test_save_replaces_no_other_file(run, endpoints, tmp_path):
     assert (tmp_path / "a.snap.tmp").read_text() == "foreign"
 
 
+@pytest.mark.slow
 def test_save_checks_target_before_contacting_a_node(s3, run, endpoints):
     assert "NoSuchBucket" in run("snapshot", "save", "s3://missing/a", *endpoints, code=1)
     assert "not encrypted" in run("snapshot", "save", f"s3://{BUCKET}/named/a.age", *endpoints, code=2)
@@ -194,6 +195,7 @@ def test_list_names_a_bounded_number_of_omitted_files(run, capfd, tmp_path):
     assert "only of these clusters: 7" in run("snapshot", "list", tmp_path, "--latest", "--cluster-id", 8, code=2)
 
 
+@pytest.mark.slow
 def test_plaintext_in_encrypted_series_prints_warnings(s3, capfd, endpoints, key_files, tmp_path):
     (directory := tmp_path / "series").mkdir()
     (directory / backup_name(1, 0, is_encrypted=True)).touch()
@@ -263,6 +265,7 @@ def test_node_does_not_start_with_private_key_as_recipient(key_files, tmp_path):
     assert "AGE-SECRET" not in result.stderr
 
 
+@pytest.mark.slow
 def test_stalled_worker_is_reported_and_killed(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "never-written")
     monkeypatch.setattr(backup_worker, "STALL_TIMEOUT_S", 0.5)

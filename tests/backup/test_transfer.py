@@ -74,6 +74,7 @@ def test_truncated_upload_does_not_remain_as_a_backup(s3, monkeypatch):
     assert s3.names("short-upload") == []
 
 
+@pytest.mark.slow
 def test_real_server_with_foreign_keys_lists_and_deletes(s3):
     for key in ("/notes.txt", "bell%07", "a%2Bb%20c", "folder/", "danube-raft-%01"):
         assert "<Error>" not in s3.request("PUT", f"/foreign/{key}")
@@ -191,6 +192,7 @@ def test_missing_credentials_name_the_variables(s3, monkeypatch):
     assert requested_paths == ["/latest/api/token"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_no_retries")
 def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
     class EmptyBucket(BaseHTTPRequestHandler):

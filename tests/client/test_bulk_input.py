@@ -60,6 +60,7 @@ async def test_put_many_flushes_partial_batch_when_input_queue_is_idle(node):
     assert not input_tasks()
 
 
+@pytest.mark.slow
 async def test_put_many_flushes_partial_batch_under_continuous_input(node, monkeypatch):
     monkeypatch.setattr(reader, "BATCH_LINGER_MS", 20)
     monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 100_000)

@@ -35,6 +35,7 @@ def test_legacy_class_name_is_alias_of_renamed_class(module_name, alias, name):
     assert getattr(module, alias).__name__ == name
 
 
+@pytest.mark.slow
 def test_star_import_provides_aliases_without_warnings():
     process = run_command(
         sys.executable, "-W", "error", "-c", f"from danube_raft import *; {', '.join(RESULT_ALIASES)}"

@@ -49,6 +49,7 @@ def test_leadership_transfer_retry_keeps_target_chosen_by_leader(store, node):
     assert [request[ARGS + 1] for request in node.requests_for("change_members")] == ["", "3"]
 
 
+@pytest.mark.slow
 def test_member_change_timeout_raises_uncertain_naming_what_it_waited_for(store, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 100_000)
     with pytest.raises(errors.Uncertain, match="not done within 800 ms: host3:7650: it does not answer"):

@@ -21,6 +21,7 @@ def test_malformed_public_key_is_rejected_before_sending():
         validate_before_sending("user_key_add", ("u", "h", "secret"))
 
 
+@pytest.mark.slow
 def test_password_request_carries_only_hash():
     first, second = (operation.password_request(UserPasswordOp, "u", "größe") for _ in range(2))
     validate_before_sending(first.op, first.args)

@@ -3,6 +3,7 @@ vulnerabilities are absent."""
 
 from base64 import b64encode
 from contextlib import closing
+from functools import cache
 
 import pytest
 from ports import free_ports
@@ -20,8 +21,12 @@ DENIED = "etcdserver: permission denied"
 NO_USER = "etcdserver: user name is empty"
 BAD_TOKEN = "etcdserver: invalid auth token"
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
-HASH = b64encode(hash_password(b"secret")).decode()
 TRANSPORTS = pytest.mark.parametrize("transport", ["grpc", "json"])
+
+
+@cache
+def secret_hash():
+    return b64encode(hash_password(b"secret")).decode()
 
 
 class Session:
@@ -54,7 +59,7 @@ class Session:
 
     def add(self, name, *permissions):
         """Add a user with a role of the same name. A permission is (type, key, range end)."""
-        self.call_ok("Auth/UserAdd", name=name, hashedPassword=HASH)
+        self.call_ok("Auth/UserAdd", name=name, hashedPassword=secret_hash())
         self.call_ok("Auth/RoleAdd", name=name)
         self.call_ok("Auth/UserGrantRole", user=name, role=name)
         for kind, key, end in permissions:

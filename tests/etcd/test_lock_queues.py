@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from authenticated_kv import AuthenticatedKv
 from line_counter import count_executed_lines
+from seeds import series
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_kv import put
 from stepped_node import ENVELOPE, SteppedNode
@@ -141,7 +142,7 @@ def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", series(1, long=10))
 @pytest.mark.parametrize("max_indexed_keys", [20, 1_000])
 def test_lock_passes_in_fifo_order_among_service_calls_and_plain_keys(seed, max_indexed_keys, monkeypatch):
     """Plain keys stand for the Go client's recipes and for locks with nested names. They leave like any waiter."""
@@ -187,6 +188,7 @@ def test_waiter_whose_lease_is_revoked_fails_and_is_skipped():
     assert (contenders.acquired, contenders.errors) == ([first, third], {second: Status.NOT_FOUND})
 
 
+@pytest.mark.slow
 def test_waiters_keep_their_order_across_failover():
     contenders = Contenders("Lock", 90)
     old_leader = contenders.leader

@@ -14,6 +14,7 @@ from danube_raft.wire.passwords import hash_password, is_usable, verify_password
 from tests.etcd.test_watch import wait_until
 
 
+@pytest.mark.slow
 def test_only_first_72_password_bytes_are_significant():
     password_hash = hash_password(b"p" * 72)
     assert password_hash.startswith(b"$2a$10$")

@@ -92,6 +92,7 @@ def test_many_range_steps_count_towards_the_read_limit(monkeypatch):
         Driver().execute("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
 
 
+@pytest.mark.slow
 def test_key_counting_in_deleted_ranges_is_charged_to_txn_read_limit():
     deletes = [("delete_range", f"/{number}/", f"/{number}0") for number in range(100, 200)]
     count = "range", "", 1, True, None, None, None, "key", False, 0, None, 0, None, True

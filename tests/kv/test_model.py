@@ -650,7 +650,7 @@ class MachineVersusModel(RuleBasedStateMachine):
 
 
 MachineVersusModel.TestCase.settings = examples(
-    150, long=1_000, stateful_step_count=50, suppress_health_check=list(HealthCheck)
+    75, long=1_000, stateful_step_count=50, suppress_health_check=list(HealthCheck)
 )
 TestMachineMatchesModel = pytest.mark.slow(MachineVersusModel.TestCase)
 

@@ -145,6 +145,7 @@ def test_count_at_past_revision_in_write_txn_charges_read_limit_per_key(monkeypa
     assert store.read("read_txn", (), (step,))[1][0][2] == 30
 
 
+@pytest.mark.slow
 def test_cpu_work_to_open_resume_and_close_watches_is_linear():
     """There are ten times as many watches, and each resumes ten times as many events back."""
 

@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import validate_before_sending
-from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_INTEGER, MAX_TXN_STEPS
 
 
 @pytest.fixture
@@ -100,7 +100,6 @@ def test_txn_reads_see_only_earlier_steps(store):
     assert store.value("/c") == b"z"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last_step", "error"),
     [
@@ -109,9 +108,10 @@ def test_txn_reads_see_only_earlier_steps(store):
         (("range", "/many/"), errors.RequestTooLarge),
     ],
 )
-def test_error_in_last_step_changes_nothing(store, last_step, error):
+def test_error_in_last_step_changes_nothing(store, monkeypatch, last_step, error):
     if error is errors.RequestTooLarge:
-        store.batch([request("put", f"/many/{n}", b"") for n in range(MAX_READ_RECORDS + 1)])
+        monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 100)
+        store.batch([request("put", f"/many/{n}", b"") for n in range(101)])
     store.machine.history.records["/counters/full"] = ("/counters/full", b"%d" % MAX_INTEGER, 2, 2, 1, 0, 0)
     store.twin.history.records["/counters/full"] = store.machine.history.records["/counters/full"]
     revision = store.machine.revision
@@ -283,10 +283,12 @@ def test_delete_range_skips_counter_created_in_same_txn(store):
     assert store.value("/counters/n") == b"1"
 
 
-@pytest.mark.slow
 def test_delete_range_over_counters_takes_bounded_cpu_work(store, monkeypatch):
-    store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
-    with pytest.raises(errors.RequestTooLarge):
+    counter_count = 2_000
+    assert counter_count * MAX_TXN_STEPS > transaction.MAX_READ_RECORDS
+    store.batch([request("allocate_id", f"n{number}") for number in range(counter_count)])
+    with monkeypatch.context() as patch, pytest.raises(errors.RequestTooLarge):
+        patch.setattr(transaction, "MAX_READ_RECORDS", counter_count - 1)
         store.execute("txn", (), (("delete_range", "/c", None, True),))
     monkeypatch.setattr(ReservedKeys, "covers", None)
     assert store.execute("txn", (), (("delete_range", "/c"),) * MAX_TXN_STEPS) == (True, ((0, None),) * MAX_TXN_STEPS)

@@ -76,6 +76,7 @@ def test_permission_path_covers_its_key_and_descendants(path, covered, not_cover
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
 
 
+@pytest.mark.slow
 @examples(100, long=1_000)
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
 def test_range_is_granted_only_if_all_its_keys_are(path, key, start, end, prefix):

@@ -212,6 +212,7 @@ def test_ctrl_c_kills_running_mutant_trials(checkout):
 # ---------------------------------------------------------------- verdicts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [TrialOptions((QUORUM_TESTS,), 0), TrialOptions((), 1)], ids=["unit", "simulator"])
 def test_stale_mutant_is_an_error_and_does_not_count_as_caught(checkout, options):
     with pytest.raises(BadMutant, match="stale: name 'former_name' is not defined"):

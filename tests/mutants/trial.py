@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 from tests.mutants.mutant import ROOT, UNCHANGED, BadMutant, Mutant, applied
 
-PYTEST = ("-m", "pytest", "--assert=plain", "-p", "no:xdist", "-p", "no:hypothesispytest")
-"""A trial needs neither detailed assertion messages nor these plugins, which cost more time than most tests."""
+PYTEST = ("-m", "pytest", "--assert=plain", "-p", "no:xdist")
+"""A trial needs neither detailed assertion messages nor this plugin, which cost more time than most tests."""
 NO_TESTS_COLLECTED = 5
 BYTECODE_VARIABLES = ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX")
 """Trials need bytecode, and in the directories from which `applied` deletes it."""

@@ -35,6 +35,7 @@ def test_misspelled_environment_variable_logs_warning(tmp_path, monkeypatch, cap
     assert record.message.endswith("did you mean DANUBE_RAFT_SEED_NODES?")
 
 
+@pytest.mark.slow
 def test_stop_before_locking_data_dir_is_logged(tmp_path):
     """The embedding application exits before the node has locked its data directory."""
     raft, client, absent_seed = (f"127.0.0.1:{port}" for port in free_ports(3))

@@ -184,6 +184,7 @@ def test_probing_takes_one_rejection_per_conflicting_term():
     assert len(rejections) <= 2 * 3
 
 
+@pytest.mark.slow
 def test_logs_sharing_an_entry_share_all_earlier_entries():
     """§5.3, Figure 3 "Log Matching": after changes of leader that leave uncommitted tails behind."""
     cluster = Cluster(3)

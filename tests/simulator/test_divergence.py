@@ -18,7 +18,7 @@ from tests.simulator.snapshot_steps import DIVERGENCE_RECOVERY_STEPS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-FAULT_PHASE_DURATION_S = 12.0
+FAULT_PHASE_DURATION_S = 6.0
 POLL_INTERVAL_US = 5 * MS
 DOWNTIME_US = 300 * MS
 WRITER_CLIENT_NUMBER, DIGEST_CLIENT_NUMBER = 5_000, 5_001

@@ -58,7 +58,7 @@ def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", FailsAfterCrash)
     monkeypatch.setattr("tests.simulator.shrink.SHRINK_TIME_LIMIT_S", 1_000)
     monkeypatch.setattr("tests.simulator.faults.fault_kinds_for", lambda nodes: 3 * ("crash", "degrade_network"))
-    failure = run_seed(Options(1, 1, 5.0))
+    failure = run_seed(Options(11, 1, 5.0))
     assert isinstance(failure, Failure)
     assert len(failure.faults) > 2
     shrunk = shrink(failure)
@@ -66,9 +66,8 @@ def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     assert injected.fault.kind == "crash"
     assert isinstance(run_seed(shrunk.options), Failure)
     text = format_failure(failure)
-    assert "seed 1 FAILED: AssertionError in test_shrink._check_history" in text
+    assert "seed 11 FAILED: AssertionError in test_shrink._check_history" in text
     assert f"shrunk from {len(failure.faults)} to 1 faults" in text
     assert f"crash: node {injected.description.split()[1]}" in text
-    assert (
-        f"replay with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {injected.fault.number} --trace" in text
-    )
+    arguments = f"--seed 11 --nodes 1 --seconds 5 --faults {injected.fault.number} --trace"
+    assert f"replay with: scripts/simulate {arguments}" in text

@@ -31,7 +31,8 @@ from tests.simulator.settings import MAX_NODES, Options, Settings, choose_settin
 from tests.simulator.simulation import Simulation
 
 ROOT = Path(__file__).parent.parent.parent
-SHORT_SERIES = (3, 9, 12, 16)
+SHORT_SERIES = (122, 154, 222, 280)
+"""Seeds that together run every optional workload, with few requests."""
 CHEAP_SEED = 11
 """Its clients send few requests, and so do those of the next seed."""
 COMMAND_TIMEOUT_S = 900

@@ -445,6 +445,7 @@ def test_failed_open_closes_database(store, path):
     assert len(errors) == 2, "one for the entries, one for the rest"
 
 
+@pytest.mark.slow
 def test_garbage_in_any_file_never_yields_wrong_entries(store, path):
     """Each case must yield a danube-raft error, the correct log, or an empty log if the whole WAL was lost."""
     store.write([Write(1, 0, entries(1, 12), HARD_STATE)])

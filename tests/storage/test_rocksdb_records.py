@@ -83,6 +83,7 @@ def open_in_subprocess(log):
     return process.stdout.splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("find_file", [wal, manifest])
 def test_unexpected_record_type_in_middle_of_wal_is_reported_as_corrupt(log, find_file):
     assert callable(find_file)
@@ -141,6 +142,7 @@ def test_unreadable_file_raises_disk_failed(log, monkeypatch):
         RocksLogStore(log).open()
 
 
+@pytest.mark.slow
 def test_inspection_leaves_torn_file_unchanged(log):
     file = wal(log)
     torn_data = file.read_bytes() + b"????\xff\xff\x05" + b"?" * 40

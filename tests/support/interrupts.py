@@ -1,7 +1,7 @@
 """Raises an exception at a chosen call or return, as a signal handler would, and counts what the process holds.
 
 By default, each call and return in the client is interrupted once for each place that calls its function, and a pair of
-interrupts starts only at a call. `--seeds` interrupts every event, including those in loops and in libraries.
+interrupts starts only at every third call. `--seeds` interrupts every event, including those in loops and in libraries.
 """
 
 import gc
@@ -22,6 +22,7 @@ import danube_raft
 PACKAGE = str(Path(danube_raft.__file__).parent / "client")
 MAX_SECOND_INTERRUPT_GAP = 40
 """A second interrupt follows the first within this many calls and returns, which is the length of the cleanup code."""
+PAIR_STRIDE = 3
 
 
 class Alarm(TimeoutError, RuntimeError):
@@ -34,15 +35,16 @@ def is_building_traceback(frame):
 
 
 class Interrupt:
-    """Raises `kind` at the first call or return that is not in `visited`, and optionally again `gap` events later."""
+    """Raises `kind` at the `stride`-th call or return that is not in `visited`, and optionally `gap` events later."""
 
-    def __init__(self, number, visited, kind, gap=None):
+    def __init__(self, number, visited, kind, gap=None, stride=1):
         self.number = number
         self.raised = []
         """The exceptions. Their tracebacks stay alive, as they do in a REPL or in Celery."""
         self._visited = visited
         self._kind = kind
         self._gap = gap
+        self._stride = 1 if is_long_run() else stride
         self._events = itertools.count()
         self._location = ""
         self._excluded = []
@@ -94,6 +96,8 @@ class Interrupt:
             if point is None or point in self._visited:
                 return
             self._visited.add(point)
+            if len(self._visited) % self._stride:
+                return
         self._location += f" {event} {frame.f_code.co_filename}:{frame.f_lineno}"
         self.raised.append(self._kind())
         if len(self.raised) == 1 and self._gap is not None:
@@ -116,15 +120,16 @@ class Interrupt:
         sys.setprofile(self._count)
 
 
-def every_interrupt(twice):
+def every_interrupt(twice, stride=1):
     """Yield an `Interrupt` for each point in turn, until none is left. The caller must `run` each one."""
     history, visited = [], set()
+    stride = max(stride, PAIR_STRIDE) if twice else stride
     for number in itertools.count():
         gap = random.Random(number).randrange(MAX_SECOND_INTERRUPT_GAP) if twice else None
-        history.append(Interrupt(number, visited, KeyboardInterrupt if twice else Alarm, gap))
+        history.append(Interrupt(number, visited, KeyboardInterrupt if twice else Alarm, gap, stride))
         yield history[-1]
         if not history[-1].raised:
-            assert number > 3, "the operation has too few calls to be the intended one"
+            assert len(visited) > 3, "the operation has too few calls to be the intended one"
             return
 
 

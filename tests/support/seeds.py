@@ -25,6 +25,11 @@ def series(short, *, long):
     return range(short) if isinstance(short, int) else short
 
 
+def sample(cases, stride):
+    """Every `stride`-th case of an enumeration, or all of them with `--seeds`."""
+    return cases if is_long_run() else cases[::stride]
+
+
 def is_long_run():
     """Whether `--seeds` was given. A search that has bounds instead of seeds then uses larger bounds."""
     return bool(_requested)

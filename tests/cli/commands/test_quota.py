@@ -16,6 +16,7 @@ MIB = 1 << 20
 VALUE = "x" * 500_000
 
 
+@pytest.mark.slow
 def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
     backup = str(tmp_path / "backup.snap")
     with embedded_node(tmp_path / "old", quota_bytes=256 * MIB) as node, MetadataStore(node.endpoint) as store:

@@ -219,6 +219,7 @@ def test_interrupted_undo_reports_progress_and_can_be_retried(api, store, monkey
     assert (undo["created"], undo["unchanged"], undo["skipped"]) == (3, 2, [])
 
 
+@pytest.mark.slow
 def test_preview_predicts_which_undo_the_quota_stops(tmp_path):
     with (
         embedded_node(tmp_path, quota_bytes=5 << 20, history_retention_revisions=30) as node,

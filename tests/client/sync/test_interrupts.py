@@ -32,6 +32,12 @@ def interrupts(request):
     return every_interrupt(twice=request.param == "twice")
 
 
+@pytest.fixture(params=["once", "twice"])
+def sampled_interrupts(request):
+    """For long operations, which pass through much of the code that other tests interrupt at every point."""
+    return every_interrupt(twice=request.param == "twice", stride=4)
+
+
 @pytest.fixture(autouse=True)
 def scarce_permits(short_attempt_timeout, monkeypatch):
     monkeypatch.setattr(pool, "MAX_CHANNELS", 1)
@@ -107,7 +113,7 @@ def test_interrupted_txn_is_applied_at_most_once(real_client, interrupts, is_bul
 
 
 @pytest.mark.slow
-def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, client, interrupts):
+def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, client, sampled_interrupts):
     def put():
         with suppress(errors.LeaseNotFound):
             client.put("/a", 1, lease=9)
@@ -116,17 +122,17 @@ def test_interrupt_during_write_that_node_rejects_leaks_no_resources(node, clien
     node._execute = lambda connection, request: (
         reject_with(errors.LeaseNotFound("gone")) if "/a" in request else original_handler(connection, request)
     )
-    for interrupt in interrupts:
+    for interrupt in sampled_interrupts:
         interrupt.run(put)
         check_usable(client, interrupt)
 
 
 @pytest.mark.slow
-def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts):
+def test_interrupted_cluster_discovery_leaks_no_resources(node, sampled_interrupts):
     # The first endpoint is a host name, which a thread resolves.
     hostname_endpoint = node.endpoint.replace("127.0.0.1", "localhost")
     with assert_no_leaks(), ThreadPoolExecutor(1) as threads:
-        for interrupt in interrupts:
+        for interrupt in sampled_interrupts:
             with MetadataStore([hostname_endpoint, node.endpoint], TIMEOUT_MS) as store:
                 interrupt.run(store.put, "/a", 1)
                 # A reentrant lock would admit the interrupted thread.
@@ -136,12 +142,12 @@ def test_interrupted_cluster_discovery_leaks_no_resources(node, interrupts):
 
 
 @pytest.mark.slow
-def test_interrupted_failover_leaks_nothing(node, other_node, interrupts):
+def test_interrupted_failover_leaks_nothing(node, other_node, sampled_interrupts):
     with assert_no_leaks(), MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)
         store._endpoints.leader_index = None
         node.close_port()
-        for interrupt in interrupts:
+        for interrupt in sampled_interrupts:
             store._endpoints.preferred_index = 0
             store._endpoints.mark_up(0)
             interrupt.run(store.put, "/a", interrupt.number)
@@ -262,6 +268,7 @@ def test_interrupted_with_block_revokes_lease(real_client, interrupts, name):
             until(lambda lease=lease: lease.state is State.LOST, f"the revocation after {interrupt}")
 
 
+@pytest.mark.slow
 def test_interrupted_background_thread_start_leaks_nothing(node, interrupts):
     with assert_no_leaks():
         for interrupt in interrupts:

@@ -34,6 +34,7 @@ def start_held_put(node, store, threads, key):
     return put
 
 
+@pytest.mark.slow
 def test_threads_share_connection_and_get_own_results(node):
     def work(name):
         for number in range(1, 21):

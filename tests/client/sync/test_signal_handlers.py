@@ -15,11 +15,13 @@ from functools import partial
 
 import pytest
 from fake_node import FakeNode
+from seeds import is_long_run
 
 from danube_raft import MetadataStore, errors
 from danube_raft.wire import limits
 
 LIMIT_S = 60
+LINE_STRIDE = 5 if is_long_run() else 13
 
 
 def run_with_handler(work, handler, line_interval=1, path_filter=""):
@@ -120,7 +122,7 @@ def test_signal_handler_can_use_store_during_any_operation(danube_store):
                 use(danube_store.leadership()),
             )
             for work in operations:
-                assert run_with_handler(work, handler, line_interval=5) > 10
+                assert run_with_handler(work, handler, line_interval=LINE_STRIDE) > 10
 
 
 @pytest.mark.parametrize("target_line", range(10, 400, 30))
@@ -157,6 +159,7 @@ def test_signal_handler_can_close_watch_during_store_close(node):
     assert store._pool.context.closed
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_store_stays_usable_after_ctrl_c_in_request(node):
     """Closing the store must not wait for a half-opened connection."""
@@ -206,7 +209,7 @@ def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
     """A serial that is never released stops the store's writes as soon as the serial window is full."""
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     with MetadataStore(node.endpoint) as store:
-        for target_line in itertools.count(1, 5):
+        for target_line in itertools.count(1, LINE_STRIDE):
             line_counter = itertools.count(1)
 
             def handler(line_counter=line_counter, target_line=target_line):

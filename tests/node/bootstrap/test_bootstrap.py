@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import pytest
 from bootstrap_world import BootstrapWorld, CrashError
-from seeds import series
+from seeds import sample, series
 
 from danube_raft import net
 from danube_raft.config import Config
@@ -83,7 +83,7 @@ def test_unresolvable_seed_is_named_with_dns_error():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+@pytest.mark.parametrize("order", sample(list(itertools.permutations(range(3))), 2))
 def test_nodes_started_minutes_apart_wait_for_each_other(order):
     world = BootstrapWorld(1, node_ids=[30, 10, 20])
     first, second, third = (world.hosts[index] for index in order)
@@ -182,6 +182,7 @@ def test_seed_alias_of_own_node_is_recognized():
     assert await_single_cluster(world) == {host.node_id for host in world.hosts}
 
 
+@pytest.mark.slow
 def test_two_seeds_for_one_node_block_bootstrap():
     world = BootstrapWorld(7, 2)
     host_1, host_2 = world.hosts

@@ -304,6 +304,7 @@ def corrupt_snapshots(node, corruption):
             directory.truncate(name, len(directory.files[name]) // 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corruption", ["flip", "cut"])
 def test_follower_catches_up_despite_corrupt_leader_snapshots(corruption, caplog):
     cluster = SteppedCluster([ClusterNode(number, SMALL_SNAPSHOTS, 1_000) for number in (1, 2, 3)], 1_000)

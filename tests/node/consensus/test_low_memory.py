@@ -121,6 +121,7 @@ def test_history_is_retained_if_compaction_would_not_make_room():
     assert leader.machine.history.compaction_revision == 0
 
 
+@pytest.mark.slow
 def test_raised_limit_lets_writes_resume():
     cluster, leader, small_node, _ = start_cluster()
     fill(cluster, leader)
@@ -140,6 +141,7 @@ def test_exhausted_host_stops_growth_until_memory_is_free_again():
     assert put(cluster, leader, "/new") == 0
 
 
+@pytest.mark.slow
 def test_stopped_node_blocks_writes_only_until_its_report_expires():
     cluster, leader, small_node, _ = start_cluster()
     fill(cluster, leader)

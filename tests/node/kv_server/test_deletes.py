@@ -216,6 +216,7 @@ def cluster():
     return cluster
 
 
+@pytest.mark.slow
 def test_nodes_running_same_delete_return_same_key_count(cluster):
     """The client got no response within a second, and retried on the next node."""
     request_ids = {node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()}
@@ -286,6 +287,7 @@ def test_partly_applied_delete_fails_as_uncertain(tmp_path):
     assert (reply[0], reply[3]) == (Uncertain.code, CHUNK_KEYS)
 
 
+@pytest.mark.slow
 def test_unchunked_retry_of_chunked_delete_returns_total_key_count(cluster):
     """The node considers the delete small. Other nodes have deleted most of the keys by the time it is applied."""
     leader = cluster.await_leader()

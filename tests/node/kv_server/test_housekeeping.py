@@ -3,6 +3,7 @@
 from dataclasses import replace
 from sys import getsizeof
 
+import pytest
 from payloads import payload
 from stepped_kv import SteppedKv, batch
 from stepped_node import SteppedNode
@@ -24,6 +25,7 @@ def take_proposals(node):
     return {(proposal.seq, unpack(proposal.payload)[0][NAME]) for proposal in node.pop_sent(local.Propose)}
 
 
+@pytest.mark.slow
 def test_lost_expiry_proposal_for_renewed_lease_causes_no_busy_loop(tmp_path):
     """A timer in the past without anything due would keep the process busy."""
     node = SteppedKv(tmp_path)

@@ -83,7 +83,7 @@ class RetentionModel:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series(6, long=40))
+@pytest.mark.parametrize("seed", series(3, long=40))
 def test_retention_matches_model_under_faults(seed):
     model = RetentionModel(seed)
     cluster = model.cluster

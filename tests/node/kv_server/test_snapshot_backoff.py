@@ -96,6 +96,7 @@ def test_snapshot_timeout_grows_with_a_large_state(node, monkeypatch):
     assert node.kv.snapshots.report()["snapshots_failed"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_under_load", [False, True], ids=["quiet", "under load"])
 def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
     """The maximum backoff follows, so that a snapshot that fails fast, as on a full disk, is not retried constantly."""

@@ -184,6 +184,7 @@ def test_sampling_is_unbiased_for_periodic_pattern(period):
     assert abs(sum(sums) - rounds * period) < usage.MAX_SAMPLE_WEIGHT
 
 
+@pytest.mark.slow
 def test_usage_sampling_counts_every_error_and_large_message(node):
     for number in range(4_000):
         node.send("put", "/hot/a" if number % 4 else "/warm/a", bytes(100), envelope=etcd_envelope("writer"))

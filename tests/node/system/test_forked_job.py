@@ -126,6 +126,7 @@ def test_child_deletes_old_snapshots(files, tmp_path):
     assert sorted(path.name[-6:] for path in tmp_path.iterdir()) == ["3.snap", "4.snap"]
 
 
+@pytest.mark.slow
 def test_child_replaces_corrupt_snapshot_of_same_index(files, tmp_path):
     def take_snapshot():
         job = fork_snapshot_job(files, populated_machine())
@@ -164,6 +165,7 @@ def test_child_does_not_hold_parent_port(files):
     assert isinstance(await_snapshot(job), JobFailure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_child_dies_with_its_parent(tmp_path, number):
     """However the parent is killed. An orphan would write into a directory that the next boot has cleaned."""

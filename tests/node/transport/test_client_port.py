@@ -144,6 +144,7 @@ with zmq.Context() as context, zmq.Context() as others:
 """
 
 
+@pytest.mark.slow
 def test_disconnected_zeromq_heartbeat_clients_do_not_crash_node():
     """libzmq 4.3.5 aborts the process that reads their messages, unless the port has dropped its connections before."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
