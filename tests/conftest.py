@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 from ports import WORKER_PORTS
+from warm_cli import serve_commands
 
 from danube_raft import pytest_plugin
 
-pytest_plugins = ["optional_tools", "seeds", "skip_policy"]
+pytest_plugins = ["optional_tools", "release", "seeds", "skip_policy"]
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -78,6 +79,13 @@ def pytest_make_collect_report(collector):
     if isinstance(collector, pytest.Directory) and hasattr(collector.config, "workerinput"):
         random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
     return report
+
+
+@pytest.fixture(scope="session")
+def warm_cli():
+    """Runs commands without the start-up time of a process: `warm_cli.run("get", "/a")`."""
+    with serve_commands() as cli:
+        yield cli
 
 
 def _starts_real_nodes(item):

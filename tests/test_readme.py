@@ -82,10 +82,14 @@ def code_blocks(path):
 
 
 class Shell:
-    """Runs blocks in a directory, after replacing the documented hosts and paths with those of the test."""
+    """Runs blocks in a directory, after replacing the documented hosts and paths with those of the test.
 
-    def __init__(self, directory, replacements, environment):
+    With `warm_cli`, the shell blocks in the foreground find it as `danube-raft`.
+    """
+
+    def __init__(self, directory, replacements, environment, warm_cli=None):
         self.directory = directory
+        self._preamble = f"PATH={shlex.quote(str(warm_cli.path.parent))}:$PATH\n" if warm_cli else ""
         self._replacements = {
             **replacements,
             "curl -s": shlex.join([sys.executable, "-c", FETCH]),
@@ -119,7 +123,7 @@ class Shell:
 
     def run_shell(self, block):
         """Run a shell block. Every command in it must succeed."""
-        self.run(block.location, "bash", "-euo", "pipefail", "-c", self.substitute(block.code))
+        self.run(block.location, "bash", "-euo", "pipefail", "-c", self._preamble + self.substitute(block.code))
 
     @contextmanager
     def run_in_background(self, block, guard):
@@ -211,7 +215,7 @@ def is_skipped(block):
 
 @pytest.mark.process
 @pytest.mark.timeout(1_200)
-def test_guide_examples_run_and_print_documented_output(tmp_path):
+def test_guide_examples_run_and_print_documented_output(tmp_path, warm_cli):
     """All pages run in one test, because they share one cluster."""
     with start_hosts(tmp_path) as nodes:
         first = nodes[0]
@@ -229,7 +233,7 @@ def test_guide_examples_run_and_print_documented_output(tmp_path):
         directory = tmp_path / "pages"
         directory.mkdir()
         shutil.copy(tmp_path / "admin.key", directory)
-        shell = Shell(directory, replacements, environment)
+        shell = Shell(directory, replacements, environment, warm_cli)
         for page in DOCS:
             run_page(page, shell, first)
         with urllib.request.urlopen(f"http://{first.address}:7850/metrics") as response:
@@ -242,7 +246,7 @@ def test_guide_examples_run_and_print_documented_output(tmp_path):
 @pytest.mark.process
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.name)
-def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page):
+def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page, warm_cli):
     port = free_ports(9)[0]
     # The default ports may be in use.
     replacements = {
@@ -250,7 +254,7 @@ def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page):
         "scripts/run\n": f"scripts/run cluster start --base-port {port}\n",
         "7750": str(port),
     }
-    shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"})
+    shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}, warm_cli)
     with closing(Guard()) as guard, ExitStack() as cluster:
         for block in code_blocks(page):
             if block.directive == "stays":

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import sys
 import time
 from collections import Counter
@@ -32,7 +33,7 @@ WRITERS = 4
 KEYS = WRITERS + 2
 """Every client except the watcher writes one key."""
 PAUSE_S = float(os.environ.get("UPGRADE_PAUSE_S", "0.05"))
-"""The pause between two iterations of a client."""
+"""The mean pause between two iterations of a client. It varies, so that the clients do not all pause at once."""
 TIME_SCALE = int(os.environ.get("UPGRADE_TIME_SCALE", "1"))
 """Multiplies the timeout and the TTL, for a test that shares the machine with other work."""
 TIMEOUT_MS = 5_000 * TIME_SCALE
@@ -93,7 +94,7 @@ class UpgradeClients:
     async def _should_continue(self) -> bool:
         """Pause, and return whether to run another iteration."""
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._stop.wait(), PAUSE_S)
+            await asyncio.wait_for(self._stop.wait(), PAUSE_S * random.uniform(0.5, 1.5))
         return not self._stop.is_set()
 
     async def _write(self, store: AsyncMetadataStore, key: str) -> None:
@@ -127,7 +128,7 @@ class UpgradeClients:
         deadline = float("inf")
         async with store.watch(self._prefix, from_revision=self._first_revision) as watch:
             while not self._stop.is_set() or self.event_counts != self.put_counts:
-                for event in await watch.changes(timeout_ms=100):
+                for event in await watch.changes(timeout_ms=100 * TIME_SCALE):
                     assert event.record.version == self.event_counts[event.key] + 1, (
                         f"a change before {event} is missing"
                     )

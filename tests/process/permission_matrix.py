@@ -2,6 +2,7 @@
 
 import base64
 import json
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPSConnection
 
@@ -50,21 +51,24 @@ class PermissionMatrix:
     def check(self, nodes, has_etcd_ports):
         """Each node allows exactly `ALLOWED`."""
         ports = [self._ports[node] for node in nodes if has_etcd_ports and node in self._ports]
-        for name, allowed in ALLOWED.items():
-            for node in nodes:
-                with node.store(
-                    key_file=str(self._directory / f"{name}.key"), timeout_ms=round(1_000 * START_S)
-                ) as store:
-                    assert {each for each in REQUESTS if _is_allowed_with_key(store, *each.split())} == allowed, (
-                        node.name
-                    )
-            context = client_context(self._directory, name)
-            for port in ports:
-                with closing(HTTPSConnection("localhost", port, context=context, timeout=START_S)) as connection:
-                    until(lambda: _try_connect(connection), "the etcd port", START_S)
-                    assert {
-                        each for each in REQUESTS if _is_allowed_with_certificate(connection, *each.split())
-                    } == allowed
+        # One after another, the hundreds of requests would take a minute on a busy machine.
+        with ThreadPoolExecutor(len(ALLOWED) * (len(nodes) + len(ports))) as threads:
+            checks = [threads.submit(self._check_key, name, node) for name in ALLOWED for node in nodes]
+            checks += [threads.submit(self._check_certificate, name, port) for name in ALLOWED for port in ports]
+        for check in checks:
+            check.result()
+
+    def _check_key(self, name, node):
+        with node.store(key_file=str(self._directory / f"{name}.key"), timeout_ms=round(1_000 * START_S)) as store:
+            allowed = {each for each in REQUESTS if _is_allowed_with_key(store, *each.split())}
+        assert allowed == ALLOWED[name], (name, node.name, allowed)
+
+    def _check_certificate(self, name, port):
+        context = client_context(self._directory, name)
+        with closing(HTTPSConnection("localhost", port, context=context, timeout=START_S)) as connection:
+            until(lambda: _try_connect(connection), "the etcd port", START_S)
+            allowed = {each for each in REQUESTS if _is_allowed_with_certificate(connection, *each.split())}
+        assert allowed == ALLOWED[name], (name, port, allowed)
 
 
 def _is_allowed_with_key(store, op, key):

@@ -19,11 +19,11 @@ def snapshot_keys(file):
     return sorted(key for key in load_native_or_etcd_snapshot(file).machine.history.records if key.startswith("/a/"))
 
 
-def check_commands(node, endpoints, file):
+def check_commands(warm_cli, endpoints, file):
     """Each command needs the flag, and warns if it has it. The key `/a/gone` exists only in the history."""
 
     def run_stale(*arguments):
-        result = node.run(*arguments, "--endpoints", endpoints, "--timeout", "30s", "--consistency", "stale")
+        result = warm_cli.run(*arguments, "--endpoints", endpoints, "--timeout", "30s", "--consistency", "stale")
         assert result.returncode == 0, result.stderr
         assert "may lack acknowledged writes" in result.stderr
         return result.stdout
@@ -36,10 +36,10 @@ def check_commands(node, endpoints, file):
     assert not run_stale("history", "/a/never", "-o", "json")
 
 
-def check_error_suggests_flag(node, *arguments):
+def check_error_suggests_flag(warm_cli, *arguments):
     """A command that is too slow to connect within its timeout has another error, so the timeout grows."""
     for timeout in ("1s", "5s", "30s"):
-        result = node.run(*arguments, "--timeout", timeout)
+        result = warm_cli.run(*arguments, "--timeout", timeout)
         assert result.returncode
         if "NoConnection" not in result.stderr:
             break
@@ -54,7 +54,7 @@ def check_etcd_port(address, tokens, file):
         assert "blob" not in call(address, "Maintenance/Snapshot", {}, metadata=metadata)
 
 
-def test_survivor_serves_copies_also_after_restart(tmp_path):
+def test_survivor_serves_copies_also_after_restart(tmp_path, warm_cli):
     with RealCluster(tmp_path, etcd=True, **SETTINGS) as cluster:
         survivor, *lost_nodes = cluster.nodes
         address, endpoints = survivor.environment["DANUBE_RAFT_ETCD_LISTEN"], ",".join(cluster.endpoints)
@@ -72,11 +72,11 @@ def test_survivor_serves_copies_also_after_restart(tmp_path):
         cluster.until(lambda: not cluster.await_status(survivor)["leader_id"], "the loss of the leader")
 
         for command in (("snapshot", "save", tmp_path / "none"), ("export",), ("history", KEYS[0])):
-            check_error_suggests_flag(survivor, *command, "--endpoints", endpoints)
+            check_error_suggests_flag(warm_cli, *command, "--endpoints", endpoints)
         assert not (tmp_path / "none").exists()
         denial = call(address, "Maintenance/Snapshot", {}, metadata=tokens["app"])
         assert denial["message"] == "etcdserver: permission denied"
-        check_commands(survivor, endpoints, tmp_path / "running.snap")
+        check_commands(warm_cli, endpoints, tmp_path / "running.snap")
         check_etcd_port(address, tokens, tmp_path / "running.db")
         assert survivor.count_in_log("may lack acknowledged writes") == 1
 
@@ -86,7 +86,7 @@ def test_survivor_serves_copies_also_after_restart(tmp_path):
             file.unlink()
         survivor.spawn()
         cluster.until(lambda: reports_status(address, tokens["root"]), "the etcd port")
-        check_commands(survivor, endpoints, tmp_path / "restarted.snap")
+        check_commands(warm_cli, endpoints, tmp_path / "restarted.snap")
         check_etcd_port(address, tokens, tmp_path / "restarted.db")
 
 

@@ -80,8 +80,9 @@ def run(*arguments):
     )
 
 
-def run_json(*arguments):
-    return json.loads(run(*arguments, "--output", "json").stdout)
+def list_members(endpoint):
+    with MetadataStore(endpoint, timeout_ms=20_000) as store:
+        return store.members()
 
 
 def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_close):
@@ -100,7 +101,7 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
             assert response.status == 200
 
     def list_members_without_lag():
-        rows = run_json("--endpoints", ports[0], "members")
+        rows = list_members(ports[0])
         return all(row["lag_entries"] == 0 for row in rows) and rows
 
     members = until(list_members_without_lag, "every follower to acknowledge the last write")
@@ -116,7 +117,7 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
     with MetadataStore(others, timeout_ms=20_000) as store:
         store.put("/after", 1)
     dead_member = until(
-        lambda: next((row for row in run_json("--endpoints", others[0], "members") if row["reachable"] is False), None),
+        lambda: next((row for row in list_members(others[0]) if row["reachable"] is False), None),
         "the dead member to be reported",
     )
     assert dead_member["node_id"] == leader["node_id"]
@@ -132,9 +133,8 @@ def test_local_cluster_survives_node_loss_and_restart(tmp_path, clusters_to_clos
     with MetadataStore(ports) as store:
         assert [store.get(f"/k{index}").value for index in range(3)] == [0, 1, 2]
         assert store.get("/after", consistency="linearizable").value == 1
-    assert {row["node_id"] for row in run_json("--endpoints", ports[1], "members")} == {
-        row["node_id"] for row in members
-    }
+    printed_members = json.loads(run("--endpoints", ports[1], "members", "--output", "json").stdout)
+    assert {row["node_id"] for row in printed_members} == {row["node_id"] for row in members}
     assert restarted.stop(signal.SIGINT) == 0
 
 

@@ -84,7 +84,7 @@ def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
         assert not node.count_in_log("terminated")
 
 
-def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
+def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path, warm_cli):
     node = LimitedNode(tmp_path / "data")
     node.limit_mib = 1_024
     with node, node.store() as store:
@@ -102,7 +102,7 @@ def test_store_beyond_the_limit_is_named_and_a_higher_limit_helps(tmp_path):
 
         until(is_named_to_clients, "the cause in a client's error", wait_s=120)
         until(
-            lambda: f"-> {OUT_OF_MEMORY_REMEDY}" in node.run("doctor", "--endpoints", node.endpoint).stdout,
+            lambda: f"-> {OUT_OF_MEMORY_REMEDY}" in warm_cli.run("doctor", "--endpoints", node.endpoint).stdout,
             "the remedy in doctor",
             wait_s=120,
         )

@@ -81,13 +81,13 @@ def restart(cluster, node):
     node.start()
 
 
-def test_rolling_restart_with_key_rotation_fails_no_request(tmp_path, monkeypatch):
+def test_rolling_restart_with_key_rotation_fails_no_request(tmp_path, monkeypatch, warm_cli):
     """The cluster starts without a cluster key, and is stopped once to get its first."""
     nodes_file, users_file = tmp_path / "cluster.key", tmp_path / "admin.key"
     cluster = RealCluster(tmp_path)
 
     def run_key_command(*arguments):
-        cluster.nodes[0].run("key", *arguments, cwd=tmp_path, check=True)
+        warm_cli.run("key", *arguments, cwd=tmp_path, check=True)
 
     run_key_command("new")
     run_key_command("next", "cluster.key")

@@ -4,13 +4,13 @@ Nothing is installed. The environment variables of a `Release` make Python find 
 processes that a node starts, which inherit them. A release uses the libraries of the tests.
 """
 
-import atexit
+import fcntl
 import importlib.util
+import json
 import os
 import shutil
 import subprocess
 import tempfile
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from danube_raft import __version__
 from danube_raft.kv.limits import FEATURE_LEVEL
 
 ROOT = Path(__file__).parents[2]
+DIRECTORY_VARIABLE = "TEST_RELEASES_DIR"
 
 
 class ReleaseSource(NamedTuple):
@@ -103,12 +104,24 @@ def extract_release(version, directory):
     return Release(version, feature_level, {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"})
 
 
-@cache
+def pytest_configure(config):
+    """Create the directory of the releases. The workers of pytest-xdist inherit it."""
+    if DIRECTORY_VARIABLE not in os.environ:
+        os.environ[DIRECTORY_VARIABLE] = directory = tempfile.mkdtemp(prefix="danube-raft-releases-")
+        config.add_cleanup(lambda: shutil.rmtree(directory))
+
+
 def load_release(version):
-    """A release that all tests of this process share, so that it is compiled once. Skips the test if it cannot run."""
-    directory = tempfile.mkdtemp(prefix="danube-raft-release-")
-    atexit.register(shutil.rmtree, directory)
-    try:
-        return extract_release(version, Path(directory))
-    except ReleaseUnavailableError as error:
-        pytest.skip(str(error))
+    """A release that all tests of this run share, so that it is compiled once. Skips the test if it cannot run."""
+    directory = Path(os.environ[DIRECTORY_VARIABLE])
+    with (directory / f"{version}.json").open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if description := file.read():
+            return Release(*json.loads(description))
+        try:
+            release = extract_release(version, directory / version)
+        except ReleaseUnavailableError as error:
+            pytest.skip(str(error))
+        json.dump(release, file)
+        return release
