@@ -132,26 +132,26 @@ def test_http_port_responds_while_a_process_is_dead(tmp_path):
     """The processes restart quickly. If the test misses the outage, it kills another process."""
     with node_with_http(tmp_path / "data") as node:
         until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready")
-        killed_pids = []
+        paths, killed_pids, failures = {"/health", "/ready"}, [], {}
 
         def has_recovered():
             return metrics(node)["restarts_total"] == len(killed_pids) and http_get(node, "/ready")[0] == 200
 
-        for path in ("/health", "/ready"):
-            failures = []
-
-            def has_failed_or_recovered(path=path, failures=failures):
+        def probe_until_restart():
+            # The outage may begin just before the count rises, so the last probes must follow it.
+            is_restarting = metrics(node)["restarts_total"] == len(killed_pids)
+            for path in paths - failures.keys():
                 code, reason = reasons(node, path)
-                failures += [reason] if code == 503 else []
-                return bool(failures) or metrics(node)["restarts_total"] == len(killed_pids)
+                if code == 503:
+                    failures[path] = reason
+            return is_restarting
 
-            while not failures:
-                assert len(killed_pids) < MAX_KILLS, f"{path} never failed"
-                killed_pids.append(node.kill_child("consensus"))
-                until(has_failed_or_recovered, f"{path} to fail")
-                until(has_recovered, "the node to be ready again")
-            if path == "/health":
-                assert any(f"consensus (pid {pid}) terminated: killed by SIGKILL" in failures[0] for pid in killed_pids)
+        while failures.keys() != paths:
+            assert len(killed_pids) < MAX_KILLS, f"{paths - failures.keys()} never failed"
+            killed_pids.append(node.kill_child("consensus"))
+            until(probe_until_restart, "the restart")
+            until(has_recovered, "the node to be ready again")
+        assert any(f"consensus (pid {pid}) terminated: killed by SIGKILL" in failures["/health"] for pid in killed_pids)
 
 
 def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
