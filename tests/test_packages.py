@@ -66,6 +66,7 @@ def checkout(tmp_path_factory):
             shutil.copy(ROOT / name, clone / name)
     # Not a clone, because pip makes a partial clone, which git cannot do from a clone of a shallow repository.
     run("git", "init", "--quiet", cwd=clone)
+    run("git", "config", "core.compression", "0", cwd=clone)
     run("git", "add", "--all", "--force", cwd=clone)
     run("git", *AUTHOR, "commit", "--quiet", "--message", "As it is now", cwd=clone)
     leftover = clone / "build" / "lib" / "danube_raft" / "removed.py"
@@ -88,7 +89,8 @@ def wheels(checkout):
 def installed(checkout, wheels):
     """The directory into which `pip install git+…` has installed the package."""
     target = checkout.parent / "installed"
-    run(*PIP, "install", *OFFLINE_OPTIONS, "--target", target, f"git+file://{checkout}", cwd=checkout.parent)
+    options = (*OFFLINE_OPTIONS, "--no-compile", "--target", target)
+    run(*PIP, "install", *options, f"git+file://{checkout}", cwd=checkout.parent)
     return target
 
 

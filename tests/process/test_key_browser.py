@@ -74,15 +74,35 @@ def browser():
     expect.set_options(timeout=30_000)
     with (
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=require_tool("chromium")) as browser,
+        playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--disable-gpu"]) as browser,
     ):
         yield browser
 
 
+@pytest.fixture(scope="module")
+def shared_context(browser):
+    """A new context has its own window and cache, and costs as much as a short test."""
+    with browser.new_context(viewport=WIDE) as context:
+        # This tab keeps the window open.
+        context.new_page()
+        yield context
+
+
 @pytest.fixture
-def page(browser, web_ui):
+def page(shared_context, web_ui):
+    yield from open_page(shared_context, web_ui)
+
+
+@pytest.fixture
+def isolated_page(browser, web_ui):
+    """For a test that changes the clock or the permissions, which belong to the context."""
+    with browser.new_context(viewport=WIDE) as context:
+        yield from open_page(context, web_ui)
+
+
+def open_page(context, web_ui):
     errors = []
-    with browser.new_page(viewport=WIDE) as page:
+    with context.new_page() as page:
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
         page.goto(web_ui[1])
@@ -473,7 +493,8 @@ def test_leases_are_listed_with_links_to_their_keys(page, store):
 
 
 @pytest.mark.parametrize("has_clipboard_api", [True, False], ids=["secure-context", "plain-http"])
-def test_copy_buttons_copy_stored_text(page, store, has_clipboard_api):
+def test_copy_buttons_copy_stored_text(isolated_page, store, has_clipboard_api):
+    page = isolated_page
     store.put("/copy/grüße", b'{"a":1}\r\n')
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     visit(page, "/copy/", "grüße")
