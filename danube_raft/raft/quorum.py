@@ -28,7 +28,7 @@ def quorum_value(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], valu
 
 
 def tally(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:
-    """WON, LOST (no majority is possible any more) or OPEN."""
+    """WON, LOST (no majority is possible any more) or PENDING."""
     results = {_tally_majority(voters, votes)}
     if outgoing_voters:
         results.add(_tally_majority(outgoing_voters, votes))

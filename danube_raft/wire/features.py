@@ -5,7 +5,7 @@ snapshot waits until all members support it. Code asks for a feature by name:
 
     if machine.feature_level >= features.STORED_QUOTA:
 
-A released level never changes. A new command, argument, limit or rule of apply gets a row at the next level, which is
+A released level never changes. A new command, argument, limit or rule of apply gets a row at the open level, which is
 `FEATURE_LEVEL` in `kv/limits.py`. If clients can request it, `feature_gate.py` must reject it until then.
 """
 
