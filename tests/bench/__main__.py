@@ -4,10 +4,13 @@
     scripts/bench big-delete               delete 3.4 million keys at once while other clients work
     scripts/bench broker-day               run ten brokers for a few minutes, and kill some brokers and nodes
     scripts/bench bulk                     a million keys through put_many and get_many
+    scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
     scripts/bench danube                   start ten Danube brokers, then add more until requests are late
     scripts/bench exactly-once             concurrent increments while leaders are killed
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
+    scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
+    scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
     scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
@@ -38,24 +41,31 @@ from tests.bench.big_delete import big_delete
 from tests.bench.broker_failover import broker_failover
 from tests.bench.broker_load import broker_load
 from tests.bench.bulk import bulk
+from tests.bench.cpu_cost import CPU_ROWS, cpu_cost
 from tests.bench.danube_cluster import DanubeCluster
 from tests.bench.etcd_cluster import EtcdCluster
 from tests.bench.exactly_once import exactly_once
 from tests.bench.guarantees import GuaranteeViolation
 from tests.bench.idle_memory import idle_memory
+from tests.bench.large_store import SHAPES
 from tests.bench.mirror import mirror
+from tests.bench.node_memory import CgroupUnavailable
+from tests.bench.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
 from tests.bench.results import Results, Run
 from tests.bench.scenarios import SCENARIOS, Measurement
 from tests.bench.slow_watcher import slow_watcher
 from tests.bench.soak import soak
 from tests.bench.standalone_cases import STANDALONE_CASES
-from tests.bench.systems import Scale, System
+from tests.bench.systems import Scale, Selection, System
 from tests.bench.upgrade import LATEST_RELEASE, upgrade
 
 DEFAULT_ROUNDS = 3
 SECONDS_MIN = 0.5
 COMPARISON_CASES = (*comparison.CASES, *STANDALONE_CASES)
-NAMED_SCENARIOS: dict[str, Callable[[Path, Scale], Iterator[Measurement | str]]] = {
+TABLE_SCENARIOS = {"cpu-cost": cpu_cost, "memory-limit": memory_limit, "peak-memory": peak_memory}
+"""Scenarios that also take a `Selection`."""
+NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
+    **TABLE_SCENARIOS,
     "big-delete": big_delete,
     "broker-day": broker_failover,
     "bulk": bulk,
@@ -93,6 +103,9 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument("--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR")
     parser.add_argument("--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE")
     _add_comparison_options(parser)
+    table_group = parser.add_argument_group(f"with {', '.join(TABLE_SCENARIOS)}, which also take --tree")
+    table_group.add_argument("--rows", nargs="+", choices=(*CPU_ROWS, *MEMORY_ROWS), help="the rows (default: all)")
+    table_group.add_argument("--shapes", nargs="+", choices=SHAPES, help="the sizes of the values (default: both)")
     parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
     parser.add_argument(
         "--rounds", type=int, default=DEFAULT_ROUNDS, metavar="N", help="number of runs per case (default: 3)"
@@ -140,12 +153,20 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
         parser.error("--share must be above 0 and at most 1, and --rounds at least 1")
     if options.seconds is not None and not SECONDS_MIN <= options.seconds <= 3_600:
         parser.error(f"--seconds must be between {SECONDS_MIN} and 3600")
-    for option in ("record", "clients", "networks", "tree"):
+    has_only_tables = options.names and TABLE_SCENARIOS.keys() >= set(options.names)
+    for option in ("rows", "shapes"):
+        if getattr(options, option) and not has_only_tables:
+            parser.error(f"--{option} works only with {', '.join(TABLE_SCENARIOS)}")
+    if options.tree and not (options.compare or has_only_tables):
+        parser.error(f"--tree works only with --compare, {', '.join(TABLE_SCENARIOS)}")
+    if options.tree and not (options.tree / "danube_raft").is_dir():
+        parser.error(f"--tree {options.tree}: not a checkout of danube-raft")
+    for option in ("record", "clients", "networks"):
         if getattr(options, option) and not options.compare:
             parser.error(f"--{option} works only with --compare")
     if options.release and "upgrade" not in options.names:
         parser.error("--release works only with upgrade")
-    if options.tree and not build.python_for_checkout(options.tree.resolve()).exists():
+    if options.tree and options.compare and not build.python_for_checkout(options.tree.resolve()).exists():
         parser.error(f"--tree {options.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
     if options.tree and STANDALONE_CASES.keys() & options.names:
         parser.error(f"--tree does not work with {', '.join(STANDALONE_CASES)}")
@@ -177,10 +198,14 @@ def main() -> int:
         return 0
     try:
         if not options.compare and not options.curves:
-            return _run_scenarios(names, scale, options.release)
+            selection = Selection((options.tree or build.ROOT).resolve(), options.rounds, options.rows, options.shapes)
+            return _run_scenarios(names, scale, selection, options.release)
         return _measure(parser, options, names, scale)
     except build.BuildError as error:
         print(f"error: {error}", file=sys.stderr)
+        return 2
+    except CgroupUnavailable as error:
+        print(f"error: cannot create a memory cgroup: {error}", file=sys.stderr)
         return 2
 
 
@@ -221,13 +246,16 @@ def _print_tables(results: Results) -> int:
     return 1 if has_failed_run or any(row.misses_target(results) for row in table.STANDALONE_ROWS) else 0
 
 
-def _run_scenarios(names: Collection[str], scale: Scale, release: str | None = None) -> int:
+def _run_scenarios(names: Collection[str], scale: Scale, selection: Selection, release: str | None = None) -> int:
     failure_count = 0
     for name in names:
         scenario = (SCENARIOS | NAMED_SCENARIOS)[name]
         print(f"{name}: {scenario.__doc__}", flush=True)
         if scenario is upgrade and release:
             scenario = partial(upgrade, version=release)
+        if name in TABLE_SCENARIOS:
+            print(f"  checkout: {selection.tree}", flush=True)
+            scenario = partial(scenario, selection=selection)
         started_at = time.monotonic()
         directory = Path(tempfile.mkdtemp())
         try:

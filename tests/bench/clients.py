@@ -40,8 +40,8 @@ GENERATOR_REQUESTS_PER_S = 40_000
 class Load(NamedTuple):
     """The parameters of one run.
 
-    `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers) or
-    next-write.
+    `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers),
+    next-write, or one of update, list and renew (`etcd/load/kubernetes.go`).
     """
 
     mode: str

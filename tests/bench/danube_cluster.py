@@ -1,15 +1,30 @@
-"""The three-node danube-raft cluster that `scripts/bench --compare` measures."""
+"""The danube-raft cluster that `scripts/bench --compare` measures."""
 
 from __future__ import annotations
 
 import signal
+from pathlib import Path
 
 import psutil
-from real_cluster import RealCluster
+from real_cluster import ClusterNode, RealCluster
 from real_node import until
 
 from tests.bench.build import python_for_checkout
 from tests.bench.systems import DANUBE, System
+
+
+def use_checkout(node: ClusterNode, tree: Path) -> None:
+    """Make the node run the product of a checkout. A checkout without a .venv uses the dependencies of this one."""
+    # Otherwise Python imports the product from the working directory, which may be another checkout.
+    node.environment["PYTHONSAFEPATH"] = "1"
+    if python_for_checkout(tree).exists():
+        node.python = python_for_checkout(tree)
+        return
+    packages = node.data_dir.with_suffix(".packages")
+    packages.mkdir()
+    (packages / "danube_raft").symlink_to(tree / "danube_raft")
+    (packages / "danube_raft_cli").symlink_to(tree / "cli")
+    node.environment["PYTHONPATH"] = str(packages)
 
 
 class DanubeCluster(System):
@@ -19,14 +34,12 @@ class DanubeCluster(System):
     cluster: RealCluster
 
     def _start(self) -> None:
-        self.cluster = cluster = RealCluster(self.directory, etcd=True, log_level="warning")
+        self.cluster = cluster = RealCluster(self.directory, self.node_count, etcd=True, log_level="warning")
         self._stack.callback(cluster.close)
         addresses = self._advertised_addresses([node.raft_endpoint for node in cluster.nodes])
         for node, address in zip(cluster.nodes, addresses, strict=True):
             node.advertised = address
-            node.python = python_for_checkout(self.tree)
-            # Otherwise Python imports the product from the working directory, which may be another checkout.
-            node.environment["PYTHONSAFEPATH"] = "1"
+            use_checkout(node, self.tree)
         cluster.update_seeds()
         cluster.start()
         self.native_endpoints = cluster.endpoints

@@ -1,4 +1,4 @@
-"""The three-node etcd cluster that `scripts/bench --compare` measures."""
+"""The etcd cluster that `scripts/bench --compare` measures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from real_node import until
 from tests.bench.build import build_go_program
 from tests.bench.systems import ETCD, System
 
-NODES = 3
 STATUS_TIMEOUT_S = 1.0
 
 
@@ -27,13 +26,13 @@ class EtcdCluster(System):
 
     def _start(self) -> None:
         build_go_program("server")  # A build may take minutes, so it precedes the choice of free ports.
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
-        self.etcd_endpoints = self.native_endpoints = addresses[:NODES]
-        self._peer_listen_addresses = addresses[NODES:]
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * self.node_count)]
+        self.etcd_endpoints = self.native_endpoints = addresses[: self.node_count]
+        self._peer_listen_addresses = addresses[self.node_count :]
         self._peers = self._advertised_addresses(self._peer_listen_addresses)
         self._guard = Guard()
         self._stack.callback(self._guard.close)
-        self._nodes = [self._spawn(node) for node in range(NODES)]
+        self._nodes = [self._spawn(node) for node in range(self.node_count)]
         self.await_leader()
 
     def _spawn(self, node: int) -> subprocess.Popen[bytes]:

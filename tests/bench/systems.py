@@ -1,4 +1,4 @@
-"""The setup that danube-raft and etcd share in a comparison: three local nodes, and the network between them."""
+"""The setup that danube-raft and etcd share in a comparison: local nodes, and the network between them."""
 
 from __future__ import annotations
 
@@ -30,18 +30,32 @@ class Scale(NamedTuple):
         return max(1, round(count * self.share))
 
 
+class Selection(NamedTuple):
+    """What a scenario with several rows measures, as set by `--tree`, `--rounds`, `--rows` and `--shapes`."""
+
+    tree: Path
+    rounds: int
+    rows: Sequence[str] | None
+    shapes: Sequence[str] | None
+
+    def has_row(self, name: str) -> bool:
+        """Whether the row is measured."""
+        return not self.rows or name in self.rows
+
+
 class System(abc.ABC):
-    """Three running nodes, from `__enter__` to `__exit__`. Nodes are identified by their number, from 0.
+    """Running nodes, from `__enter__` to `__exit__`. Nodes are identified by their number, from 0.
 
     `delay_ms` is the round trip that a proxy adds between the nodes. `tree` is the checkout whose product is measured.
     """
 
     name: ClassVar[str]
 
-    def __init__(self, directory: Path, delay_ms: int = 0, tree: Path = ROOT) -> None:
+    def __init__(self, directory: Path, delay_ms: int = 0, tree: Path = ROOT, node_count: int = 3) -> None:
         self.directory = directory
         self.delay_ms = delay_ms
         self.tree = tree
+        self.node_count = node_count
         self.network: Figures = {}
         """The measured round trip, if there is a proxy."""
         self.etcd_endpoints: list[str] = []

@@ -134,13 +134,13 @@ func run(request func(client, number int)) figures {
 	return result
 }
 
-// watch runs puts beside watchers, and fails unless the watchers receive one event each for every put.
-func watch() figures {
+// watch runs writes beside watchers, and fails unless the watchers receive one event each for every put.
+func watch(write func(client, number int), options ...clientv3.OpOption) figures {
 	current, err := instance(0).Get(ctx, key(0))
 	check(err)
+	options = append(options, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(current.Header.Revision+1))
 	for number := range load.Watchers {
-		responses := instance(number).Watch(ctx, prefix,
-			clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(current.Header.Revision+1))
+		responses := instance(number).Watch(ctx, prefix, options...)
 		<-responses
 		go func() {
 			for response := range responses {
@@ -150,7 +150,7 @@ func watch() figures {
 		}()
 	}
 	puts.Store(0)
-	result := run(put)
+	result := run(write)
 	expected := puts.Load() * int64(load.Watchers)
 	for received, receivedAt := int64(0), time.Now(); received < expected && time.Since(receivedAt) < watchTimeout; {
 		time.Sleep(10 * time.Millisecond)
@@ -197,7 +197,9 @@ func main() {
 		check(err)
 		instances = append(instances, client)
 	}
-	put(0, 0)
+	if load.Mode != "overwrite" {
+		put(0, 0)
+	}
 	var result figures
 	switch load.Mode {
 	case "put":
@@ -209,7 +211,15 @@ func main() {
 		fill()
 		result = run(mixed)
 	case "watch":
-		result = watch()
+		result = watch(put)
+	case "update":
+		result = update()
+	case "list":
+		result = list()
+	case "renew":
+		result = renew()
+	case "overwrite":
+		result = overwrite()
 	case "next-write":
 		result = nextWrite()
 	default:

@@ -1,0 +1,68 @@
+"""`scripts/bench cpu-cost`: the CPU time of one node beside that of one etcd member, through etcd's Go client.
+
+Both run all the time, and take turns under load. Ratios are computed within a round, so that a change in the machine's
+speed affects both sides. The CPU time is that of all processes of a server, including its automatic snapshots.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from real_node import until
+
+from tests.bench import clients
+from tests.bench.clients import GO, Load
+from tests.bench.danube_cluster import DanubeCluster
+from tests.bench.etcd_cluster import EtcdCluster, fetch_status
+from tests.bench.systems import DANUBE, ETCD, Scale, Selection, System
+
+RUN_S = 2.0
+MIN_RUN_S = 0.5
+MIN_KEYS = 500
+"""One page of a list."""
+LOADS = {
+    "update": ("update with a watch, 4 KB, µs", Load("update", clients=20, keys=1_000, value_bytes=4_000, watchers=1)),
+    "list": ("key of a paged list, 4 KB, µs", Load("list", keys=10_000, value_bytes=4_000)),
+    "renewal": ("lease renewal, µs", Load("renew", keys=12_000)),
+}
+CPU_ROWS = ("start", *LOADS)
+
+
+def cpu_cost(directory: Path, scale: Scale, selection: Selection) -> Iterator[str]:
+    """one node beside one etcd: CPU time of all server processes; median (range) of alternating runs"""
+    with (
+        DanubeCluster(directory / DANUBE, tree=selection.tree, node_count=1) as ours,
+        EtcdCluster(directory / ETCD, node_count=1) as etcd,
+    ):
+        yield _format_row("CPU time", DANUBE, ETCD, "ratio")
+        for row in filter(selection.has_row, CPU_ROWS):
+            costs: dict[System, list[float]] = {ours: [], etcd: []}
+            for round_number in range(selection.rounds):
+                for system in (etcd, ours) if round_number % 2 else (ours, etcd):
+                    costs[system].append(_measure_load(system, row, scale) if row in LOADS else _measure_start(system))
+            ratios = [our_cost / etcd_cost for our_cost, etcd_cost in zip(costs[ours], costs[etcd], strict=True)]
+            title = LOADS[row][0] if row in LOADS else "start of an empty node, ms"
+            yield _format_row(title, _summarize(costs[ours], 1), _summarize(costs[etcd], 1), _summarize(ratios, 2))
+
+
+def _measure_start(system: System) -> float:
+    system.kill(0)
+    system.restart(0)
+    until(lambda: fetch_status(system.etcd_endpoints[0]).get("leader"), "the etcd port to serve")
+    return system.cpu_s() * 1e3
+
+
+def _measure_load(system: System, row: str, scale: Scale) -> float:
+    _, load = LOADS[row]
+    load = load._replace(keys=max(1, scale.apply(load.keys) // MIN_KEYS) * MIN_KEYS)
+    return clients.run(system, GO, load, max(MIN_RUN_S, RUN_S * scale.share))["nodes_cpu_us_per_op"]
+
+
+def _summarize(values: Sequence[float], digits: int) -> str:
+    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f}-{max(values):.{digits}f})"
+
+
+def _format_row(title: str, *cells: str) -> str:
+    return f"{title:30}" + "".join(f"{cell:>24}" for cell in cells)
