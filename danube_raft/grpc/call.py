@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final, Protocol
@@ -18,7 +19,8 @@ _MESSAGE_PREFIX_STRUCT: Final = struct.Struct(">BI")
 _MESSAGE_PREFIX_BYTES: Final = _MESSAGE_PREFIX_STRUCT.size
 _RESPONSE_HEADERS: Final = {"content-type": "application/grpc"}
 _ENCODED_RESPONSE_HEADERS: Final = encode_header_block({":status": "200", **_RESPONSE_HEADERS})
-_ENCODED_OK_TRAILERS: Final = encode_header_block({"grpc-status": "0"})
+_OK_TRAILERS: Final = {"grpc-status": "0"}
+_ENCODED_OK_TRAILERS: Final = encode_header_block(_OK_TRAILERS)
 _GZIP_WBITS: Final = 16 + zlib.MAX_WBITS
 """Selects the gzip format in zlib."""
 _PERCENT_ENCODING_SAFE_CHARS: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
@@ -89,6 +91,12 @@ class Rpc(Protocol):
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         """Complete the call with a status, optionally after a final message."""
 
+    def finish_with_parts(self, parts: deque[bytes]) -> None:
+        """Complete a unary call with a large message, without joining its parts. The call consumes `parts`.
+
+        Each part is a valid message. All parts but the first hold only elements of the same repeated field.
+        """
+
 
 class GrpcCall:
     """A call that uses gRPC's message framing."""
@@ -152,6 +160,12 @@ class GrpcCall:
         if not self._has_sent_headers:
             self.open()
         self.exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message)
+
+    def finish_with_parts(self, parts: deque[bytes]) -> None:
+        self.on_message = self.on_end = ignore
+        self.open()
+        parts[0] = _MESSAGE_PREFIX_STRUCT.pack(0, sum(map(len, parts))) + parts[0]
+        self.exchange.finish_with_parts(parts, _OK_TRAILERS)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange

@@ -1,13 +1,14 @@
 """A request and its response, independent of the HTTP version.
 
 A handler sets the callbacks that it needs, then responds with `send_headers`, any number of `write` calls, and
-`finish`.
+`finish` or `finish_with_parts`.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from asyncio import TimerHandle
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -90,6 +91,13 @@ class Exchange(ABC):
     @abstractmethod
     def finish(self, trailers: HeaderFields | None = None) -> None:
         """Complete the response."""
+
+    @abstractmethod
+    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:
+        """Complete the response with a large body. Each part is removed from `parts`, and freed once it is sent.
+
+        The limits on unsent data treat the parts as a single write.
+        """
 
     def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
         """End a response with status 200. If no headers were sent yet, they share one block with the trailers."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
@@ -53,6 +54,22 @@ class Http1Exchange(Exchange):
             self.notify_closed()
             self._connection.start_next_request()
 
+    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:  # noqa: ARG002
+        if self.is_finished:
+            return
+        if self.deadline_timer is not None:
+            # The response has started, so an error cannot replace it.
+            self.deadline_timer.cancel()
+        self._connection.queued_parts, self.on_sent = parts, self._send_queued_parts
+        self._send_queued_parts()
+
+    def _send_queued_parts(self) -> None:
+        connection = self._connection
+        while connection.queued_parts and not connection.is_paused:
+            connection.send(h11.Data(data=connection.queued_parts.popleft()))
+        if not connection.queued_parts:
+            self.finish()
+
     def abort(self) -> None:
         """Abort the exchange because the connection is closed."""
         if not self.is_finished:
@@ -69,6 +86,8 @@ class Http1:
         self.is_paused = False
         self.unsent_bytes = 0
         """Bytes written since the transport paused."""
+        self.queued_parts: deque[bytes] = deque()
+        """The rest of the current response, which waits until the transport resumes."""
         self.has_received_opening = False
         """Whether the head of a request has arrived."""
         self._write = write
@@ -177,5 +196,6 @@ class Http1:
 
     def connection_lost(self) -> None:
         """Abort the current request because the connection is closed."""
+        self.queued_parts.clear()
         if self._exchange is not None:
             self._exchange.abort()

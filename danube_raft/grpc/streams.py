@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 
 from danube_raft.grpc import limits
@@ -86,7 +86,15 @@ class Stream(Exchange):
             self._connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
 
     def write(self, data: bytes) -> None:
-        connection, size = self._connection, len(data)
+        self._enqueue((data,), len(data))
+
+    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:
+        self._enqueue(filter(None, parts), sum(map(len, parts)))
+        parts.clear()
+        self.finish(trailers)
+
+    def _enqueue(self, parts: Iterable[bytes], size: int) -> None:
+        connection = self._connection
         if not size or self.is_finished:
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
@@ -94,7 +102,7 @@ class Stream(Exchange):
             return
         if self._queue is None:
             self._queue = deque()
-        self._queue.append(data)
+        self._queue.extend(parts)
         self._queued_bytes += size
         connection.unsent_bytes += size
         self.send()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -188,6 +189,23 @@ class JsonCall:
     def send(self, message: bytes) -> None:
         self.open()
         self.exchange.write(_encode_json({"result": self._to_json(message)}) + b"\n")
+
+    def finish_with_parts(self, parts: deque[bytes]) -> None:
+        self.on_message = self.on_end = ignore
+        fields, field_name = self._to_json(parts.popleft()), ""
+        body: deque[bytes] = deque()
+        while parts:
+            for field_name, elements in self._to_json(parts.popleft()).items():  # noqa: B007 -- used after the loop
+                body.append((b"," if body else b"") + _encode_json(elements)[1:-1])
+        # The elements go between the brackets of the only array, which stands at its place among the other fields.
+        fields[field_name] = []
+        field_names = (field.name for field in self._method.response.DESCRIPTOR.fields)
+        outline = _encode_json({name: fields[name] for name in field_names if name in fields})
+        head, bracket, tail = outline.partition(b"[")
+        body.appendleft(head + bracket)
+        body.append(tail)
+        self.exchange.send_headers(200, {**_JSON_HEADERS, "content-length": str(sum(map(len, body)))})
+        self.exchange.finish_with_parts(body)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         self.on_message = self.on_end = ignore

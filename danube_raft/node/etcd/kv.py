@@ -144,11 +144,14 @@ def _read_all_pages(
     )
     if needs_sorting:
         records = _filter_and_sort(request, unsorted_records)
+        unsorted_records.clear()
         response_metadata.more = 0 < request.limit < len(records)
         records = records[: positive_or_none(request.limit)]
         if request.keys_only:
             records = [(record[KEY], None, *record[CREATE_REVISION:]) for record in records]
-        response.add(records)
+        # Each record is freed as soon as it is serialized.
+        records.reverse()
+        response.add(records.pop() for _ in range(len(records)))
     return response
 
 

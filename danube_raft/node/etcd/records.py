@@ -6,6 +6,7 @@ them try another node.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
@@ -204,7 +205,7 @@ class ChunkedRange:
 
     def __init__(self) -> None:
         self.summary = messages.RangeResponse()
-        self._chunks: list[bytes] = []
+        self._chunks: deque[bytes] = deque()
 
     def add(self, records: Iterable[WireRecord]) -> None:
         """Append records to the response."""
@@ -217,7 +218,19 @@ class ChunkedRange:
                 self._chunks.append(chunk.SerializeToString())
                 chunk, chunk_bytes = messages.RangeResponse(), 0
                 add_key_value = chunk.kvs.add
-        self._chunks.append(chunk.SerializeToString())
+        if chunk.kvs:
+            self._chunks.append(chunk.SerializeToString())
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the response has several chunks."""
+        return len(self._chunks) > 1
+
+    def take_parts(self) -> deque[bytes]:
+        """The whole response for `Rpc.finish_with_parts`. This object no longer holds the records."""
+        parts, self._chunks = self._chunks, deque()
+        parts.appendleft(self.summary.SerializeToString())
+        return parts
 
     def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
         """The whole response."""

@@ -26,6 +26,7 @@ from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
+    ChunkedRange,
     EtcdError,
     server_error,
     translate_error,
@@ -273,7 +274,10 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         execution.step(None)
 
     def on_result(response: Any) -> None:
-        call.finish(response.SerializeToString())
+        if type(response) is ChunkedRange and response.is_large:
+            call.finish_with_parts(response.take_parts())
+        else:
+            call.finish(response.SerializeToString())
 
     def on_error(error: EtcdError) -> None:
         call.finish(status=error.status, text=error.text)
