@@ -23,10 +23,10 @@ from typing import NoReturn, cast
 
 from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import ETCD, PROCESSES, SUPERVISOR
+from danube_raft.node.handler import ETCD, KV, PROCESSES, SUPERVISOR
 from danube_raft.node.system import logs, prctl
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
-from danube_raft.node.system.allocator import configure_allocator
+from danube_raft.node.system.allocator import configure_allocator, trim_heap_periodically
 from danube_raft.node.system.child_process import prepare_child, read_request
 from danube_raft.node.system.output import open_dropping_stream
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_address, open_context
@@ -141,6 +141,8 @@ def _prepare_and_run(process_name: str, data_dir: str) -> int:
     logs.configure(boot.config, process_name, boot.identity.node_id)
     raise_descriptor_limit()
     boot = boot._replace(pid=os.getpid())
+    if process_name != KV:
+        trim_heap_periodically()
     if process_name == ETCD:
         from danube_raft.node.etcd.process import serve  # noqa: PLC0415 -- the others do not need its libraries
 

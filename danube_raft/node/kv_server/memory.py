@@ -1,37 +1,29 @@
-"""Detects that most of the state was deleted and compacted, and returns the unused memory to the operating system.
+"""Detects that the state has shrunk, and returns the unused memory to the operating system.
 
-Freeing the records is not enough, for three reasons:
+Memory is released whenever the state has shrunk by an eighth since the last release. A long compaction thus releases
+it in several short steps. Freeing the records is not enough, for three reasons:
 
+- Objects above 512 bytes come from `malloc`, which keeps free memory until `trim_heap` is called.
 - A dict keeps its hash table when keys are removed.
 - Python releases an arena of small objects only when it is empty. Cached session results and the interpreter's free
   lists occupy a little of almost every arena (`Sessions.reallocate`).
-- Objects above 512 bytes come from `malloc`, and glibc releases only the top of its heap until `malloc_trim` is called.
-  Other C libraries lack that function.
 
 The replicated state does not change, so each node decides independently when to release memory.
 """
 
 from __future__ import annotations
 
-import ctypes
-
 from danube_raft.config import MIB
 from danube_raft.kv.machine import Machine
+from danube_raft.node.system.allocator import trim_heap
 
 SHRINK_FACTOR = 4
-"""The state has shrunk when it is this many times smaller than its peak."""
+"""For `ShrinkDetector`, the state has shrunk when it is this many times smaller than its peak."""
+RELEASE_DIVISOR = 8
 MIN_SHRINK_BYTES_FOR_RELEASE = 8 * MIB
 """Memory is released only after the state has shrunk by at least this much."""
-MAX_RELEASE_STATE_BYTES = 128 * MIB
-"""A larger state releases no memory, because the node serves no requests while it copies its hash tables."""
-
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-
-
-def trim_heap() -> None:
-    """Return the free pages of the C heap to the operating system."""
-    if _malloc_trim is not None:
-        _malloc_trim(ctypes.c_size_t(0))
+MAX_REALLOCATED_STATE_BYTES = 16 * MIB
+"""A larger state keeps its hash tables and sessions, because the node serves no requests while it copies them."""
 
 
 class ShrinkDetector:
@@ -58,16 +50,19 @@ class MemoryRelease:
     """Decides when to release memory, and releases it."""
 
     def __init__(self) -> None:
-        self._shrink_detector = ShrinkDetector(MIN_SHRINK_BYTES_FOR_RELEASE)
+        self._peak_bytes = 0
+        """The largest size of the history since the last release."""
 
     def is_due(self, machine: Machine, before_bytes: int) -> bool:
         """Whether to call `release`. Call this after each compaction, with the previous size of the history."""
-        self._shrink_detector.observe(before_bytes, machine.history.state_bytes)
-        return self._shrink_detector.has_shrunk and machine.state_bytes <= MAX_RELEASE_STATE_BYTES
+        self._peak_bytes = max(self._peak_bytes, before_bytes)
+        freed_bytes = self._peak_bytes - machine.history.state_bytes
+        return freed_bytes >= max(MIN_SHRINK_BYTES_FOR_RELEASE, self._peak_bytes // RELEASE_DIVISOR)
 
     def release(self, machine: Machine) -> None:
         """Release the memory that `machine` no longer uses."""
-        self._shrink_detector.reset()
-        machine.history.shrink_hash_tables()
-        machine.sessions.reallocate()
+        self._peak_bytes = 0
+        if machine.state_bytes <= MAX_REALLOCATED_STATE_BYTES:
+            machine.history.shrink_hash_tables()
+            machine.sessions.reallocate()
         trim_heap()

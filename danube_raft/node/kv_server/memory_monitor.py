@@ -18,7 +18,6 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
-from danube_raft.node.kv_server.memory import trim_heap
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.memory_budget import (
     apply_limit_setting,
@@ -27,6 +26,7 @@ from danube_raft.node.memory_budget import (
     memory_capacity_bytes,
 )
 from danube_raft.node.readiness import describe_low_memory
+from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.local import MemoryCapacity, SpaceStatus
 from danube_raft.wire.status import KvStatus

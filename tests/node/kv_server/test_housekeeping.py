@@ -73,7 +73,7 @@ def test_compaction_repeats_until_history_fits_limit(monkeypatch):
 def test_follower_releases_memory_once_after_state_shrinks(tmp_path, monkeypatch):
     trims = []
     monkeypatch.setattr(memory, "MIN_SHRINK_BYTES_FOR_RELEASE", 10_000)
-    monkeypatch.setattr(memory, "_malloc_trim", trims.append)
+    monkeypatch.setattr(memory, "trim_heap", lambda: trims.append(True))
     node = SteppedKv(tmp_path)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(*(batch(index, payload("put", f"/k{index}", b"")) for index in range(1, 201)))
@@ -88,3 +88,21 @@ def test_follower_releases_memory_once_after_state_shrinks(tmp_path, monkeypatch
     node.commit(batch(203, payload("put", "/k", b"")))
     node.advance(HOUSEKEEPING_DELAY_MS)
     assert len(trims) == 1
+
+
+def test_large_state_releases_memory_at_each_eighth_without_copying(tmp_path, monkeypatch):
+    trims = []
+    monkeypatch.setattr(memory, "MIN_SHRINK_BYTES_FOR_RELEASE", 1)
+    monkeypatch.setattr(memory, "MAX_REALLOCATED_STATE_BYTES", 10_000)
+    monkeypatch.setattr(memory, "trim_heap", lambda: trims.append(True))
+    monkeypatch.setattr(history.History, "shrink_hash_tables", pytest.fail)
+    node = SteppedKv(tmp_path)
+    node.receive_from_consensus(local.LoadSnapshot(0, 0))
+    node.commit(*(batch(index, payload("put", f"/k{index}", bytes(50_000))) for index in range(1, 21)))
+    trim_counts = []
+    for number in range(1, 7):
+        node.commit(batch(19 + 2 * number, payload("delete", f"/k{number}")))
+        node.commit(batch(20 + 2 * number, payload("compact", node.machine.revision)))
+        node.advance(HOUSEKEEPING_DELAY_MS)
+        trim_counts.append(len(trims))
+    assert trim_counts == [0, 0, 1, 1, 1, 2]
