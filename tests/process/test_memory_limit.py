@@ -159,7 +159,7 @@ def test_etcd_process_restarts_if_a_response_does_not_fit(tmp_path):
         # Enough to collect the records, but not to encode them as JSON.
         limit_bytes = process.memory_info().data + 130 * MIB
         process.rlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
-        assert "kvs" not in post_json(address, "kv/range", **all_keys)
+        assert "responses" not in post_json(address, "kv/txn", success=[{"request_range": {**all_keys, "limit": 20}}])
         until(lambda: node.count_in_log("etcd .* out of memory.*; restarting it"), "the cause in the log")
         assert (
             until(lambda: post_json(address, "kv/range", count_only=True, **all_keys).get("count"), "a count") == "40"
