@@ -41,7 +41,7 @@ PROGRESS_INTERVAL_KEYS = 1_000
 """Deleting or compacting millions of keys takes seconds. The keys are processed in chunks of this size, which fit in
 the CPU cache, and progress is reported after each chunk."""
 MAX_EVENTS_PER_COMPACTION = 10_000
-"""Maximum events that one automatic compaction drops, unless they share a revision. Other writes wait while it runs."""
+"""Maximum events that one step of a compaction drops, unless they share a revision. Other writes wait while it runs."""
 OVERSIZED_REVISION_FACTOR = 4
 """A single revision is compacted if it exceeds the history limits by this factor. Otherwise a transaction that deletes
 everything in a full store would leave it full."""
@@ -70,6 +70,7 @@ class History:
         "event_bytes",
         "events",
         "gap_revision",
+        "reclaimable_bytes",
         "records",
         "report_progress",
         "revision",
@@ -86,6 +87,8 @@ class History:
         """Size of all events, as `record.record_state_bytes` counts it."""
         self.state_bytes = 0
         """Size of all retained versions, as `record.record_state_bytes` counts it. Each version counts once."""
+        self.reclaimable_bytes = 0
+        """Size of the versions in `chains`, which a compaction to the current revision would free."""
         self.gap_revision = 0
         """Versions that reads below this revision need may be missing. Only an etcd import leaves such a gap."""
         self.before_compaction: Callable[[int], None] | None = None
@@ -120,8 +123,8 @@ class History:
         history.chains = chains
         history.events = events
         history.event_bytes = _total_state_bytes(events)
-        history.state_bytes = _total_state_bytes(records.values())
-        history.state_bytes += sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
+        history.reclaimable_bytes = sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
+        history.state_bytes = _total_state_bytes(records.values()) + history.reclaimable_bytes
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
         history.gap_revision = gap_revision
@@ -141,10 +144,12 @@ class History:
             if chain is not None:
                 self._deleted_keys.remove(key)
             self._live_keys.add(key)
-        elif chain is None:
-            self.chains[key] = [old_record]
         else:
-            chain.append(old_record)
+            self.reclaimable_bytes += RECORD_OVERHEAD_BYTES + len(key) + len(old_record[VALUE] or b"")
+            if chain is None:
+                self.chains[key] = [old_record]
+            else:
+                chain.append(old_record)
         self.records[key] = record
         self.events.append(record)
         record_bytes = RECORD_OVERHEAD_BYTES + len(key) + len(value)
@@ -180,6 +185,7 @@ class History:
         tombstone_bytes = RECORD_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
         self.event_bytes += tombstone_bytes
         self.state_bytes += tombstone_bytes
+        self.reclaimable_bytes += tombstone_bytes + _total_state_bytes(old_records)
         return old_records
 
     # ---------------------------------------------------------------- compaction
@@ -220,10 +226,6 @@ class History:
         if len(events) <= MAX_EVENTS_PER_COMPACTION:
             return target_revision
         return min(target_revision, max(events[0][MOD_REVISION], events[MAX_EVENTS_PER_COMPACTION][MOD_REVISION] - 1))
-
-    def reclaimable_bytes(self) -> int:
-        """Return how much a compaction to the current revision would free. This visits every superseded version."""
-        return _total_state_bytes([version for chain in self.chains.values() for version in chain])
 
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
         """Return the oldest revision's statistics, cached because a large revision can stay the oldest for long."""
@@ -284,7 +286,9 @@ class History:
                 freed_versions += chains.pop(key)
                 if key not in self.records:
                     purged_keys.append(key)
-        self.state_bytes -= _total_state_bytes(freed_versions)
+        freed_bytes = _total_state_bytes(freed_versions)
+        self.state_bytes -= freed_bytes
+        self.reclaimable_bytes -= freed_bytes
 
     def _count_superseded(self, chain: list[Record], version_at_compaction: Record) -> int:
         """Return how many versions of `chain` to drop.

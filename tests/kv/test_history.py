@@ -28,6 +28,7 @@ def test_tracked_event_and_state_bytes_match_recomputed_sizes(store):
         if n % 11 == 10:
             store.execute("compact", history.revision - 6)
         assert (history.event_bytes, history.state_bytes) == _recount_bytes(store)
+        assert history.reclaimable_bytes == history.state_bytes - sum(map(record_state_bytes, history.records.values()))
     store.execute("delete_prefix", "/")
     store.execute("compact", history.revision)
     assert (history.event_bytes, history.state_bytes) == (0, 0)

@@ -277,5 +277,6 @@ def compact(request: Any) -> Procedure:
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.
         is_strict = status["feature_level"] >= features.ETCD_COMPACTION
-        reply = yield NodeRequest(CompactOp(revision=request.revision - 1, strict=is_strict))
+        compact_op = CompactOp(revision=request.revision - 1, strict=is_strict)
+        reply = yield NodeRequest(compact_op, timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
     return with_header(messages.CompactionResponse(), reply)

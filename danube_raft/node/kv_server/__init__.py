@@ -5,7 +5,7 @@
 | request | service |
 |---|---|
 | any | `access.py` (authentication and authorization), `admission.py` (admission control) |
-| write | `writes.py`, preceded by `deletes.py` if the request may delete many keys |
+| write | `writes.py`, preceded by `deletes.py` or `client_compactions.py` if the request may drop many versions |
 | read | `reads.py`; `user_queries.py` for users and roles |
 | lock | `locks.py` |
 | watch | `watches.py`; `key_waiters.py` holds long polls and lock requests |

@@ -135,6 +135,7 @@ class KvServer(Handler):
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
+        self._housekeeping = Housekeeping(replica, self.writes, lambda: self.admission.caught_up, self._memory)
         lock_service = LockService(replica, self.writes, read_queue)
         query_handlers = {
             **UserQueries(replica, self.access).handlers,
@@ -155,7 +156,7 @@ class KvServer(Handler):
             self._level_raiser,
             quota_service,
             level_confirmation,
-            Housekeeping(replica, self.writes, lambda: self.admission.caught_up, self._memory),
+            self._housekeeping,
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
@@ -256,6 +257,7 @@ class KvServer(Handler):
     def can_exit(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
         self.deletes.fail_queued_deletes()
+        self._housekeeping.client_compactions.fail_all()
         return not self.admission.caught_up or self.admission.advance_shutdown(
             self.writes.batches.waiting_commands, now
         )

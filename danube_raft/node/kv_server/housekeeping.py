@@ -3,7 +3,8 @@
 Both are ordinary log commands, so every replica applies them identically. When an expiry is applied, each lease's
 deadline and generation are checked again, against the cluster time of the entry. At most one command of each kind is in
 flight. It is considered lost on a role change, or after `MAX_REQUEST_DURATION_MS`, when its batch is no longer
-proposed. Compactions are rate-limited (`ProposalPacer`).
+proposed. Compactions are rate-limited (`ProposalPacer`). The steps of a client's large compaction, which any node may
+propose (`client_compactions.py`), share that limit and take precedence.
 
 After a restart, cluster time resumes from the timestamp of the last entry. While leases exist, an idle leader therefore
 proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
@@ -26,9 +27,11 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.log_rate_limiter import LogRateLimiter
+from danube_raft.node.kv_server.client_compactions import ClientCompactions
 from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
@@ -57,6 +60,8 @@ class Housekeeping(Service):
         self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor
     ) -> None:
         self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
+        self.operations = {CompactOp.declaration.name: self._on_compact_request}
+        self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
         self._next_memory_check_at = NEVER
         self._memory_warning_limiter = LogRateLimiter(log, max_lines=1, window_ms=MEMORY_WARNING_INTERVAL_MS)
@@ -107,9 +112,12 @@ class Housekeeping(Service):
             self._memory_releaser.release(self._replica.machine)
         self._retention.maybe_check(self._replica.machine.revision, self._is_caught_up(), now)
         self.wake(self._retention.next_check_at)
+        self.client_compactions.expire(now)
+        self.wake(self.client_compactions.deadline)
+        if self.client_compactions or self._is_leader:
+            self._maybe_compact(now)
         if not self._is_leader:
             return
-        self._maybe_compact(now)
         if now >= self._expiry_proposal_deadline:
             self._expiry_proposal_deadline = 0
             if now >= self._next_expiry_check_at:
@@ -126,10 +134,18 @@ class Housekeeping(Service):
             "history_cut_short": self._retention.is_cut_short,
         }
 
+    def _on_compact_request(self, request: ClientRequest, now: int) -> None:
+        self.client_compactions.add(request, now)
+        self.wake()
+
     def _maybe_compact(self, now: int) -> None:
         pacer = self._compaction_pacer
         pacer.update(now)
-        if now >= pacer.ready_at:
+        if now >= pacer.ready_at and self.client_compactions:
+            if not self.client_compactions.propose_next():
+                return
+            pacer.record_proposal(now)
+        elif now >= pacer.ready_at:
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
             revision = revision or self._find_revision_that_frees_memory(now)
             if revision is None:
@@ -152,7 +168,7 @@ class Housekeeping(Service):
             self.wake(self._next_memory_check_at)
             return None
         worthwhile_bytes = excess_bytes if excess_bytes >= 0 else margin_bytes
-        if not history.events or history.reclaimable_bytes() <= worthwhile_bytes:
+        if not history.events or history.reclaimable_bytes <= worthwhile_bytes:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
         if self._memory_warning_limiter.should_log(now):

@@ -20,7 +20,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import (
@@ -61,6 +61,13 @@ from danube_raft.wire.transactions import TXN, TxnOp
 OnApplied = Callable[[], None]
 """Callback for a command that this node proposed on its own behalf, called when the command is applied."""
 
+
+class ResultWaiter(NamedTuple):
+    """Like `OnApplied`, for a callback that needs the command's result."""
+
+    on_result: Callable[[Result], None]
+
+
 ExpiredRequest = tuple[ClientRequest, DanubeRaftError]
 
 BYTES_CHARGED_PER_VISITED_RECORD = 16
@@ -93,7 +100,7 @@ class Batch:
         self.seq = 0
         self.commands: list[Command] = []
         self.request_sizes: list[int] = []
-        self.waiters: list[ClientRequest | OnApplied | None] = []
+        self.waiters: list[ClientRequest | OnApplied | ResultWaiter | None] = []
         self.size = 0
         self.deadline = NEVER
         self.arrived_at = 0
@@ -161,7 +168,7 @@ class BatchQueue:
         for batch in self.unapplied():
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
-    def add(self, command: Command, size: int, waiter: ClientRequest | OnApplied) -> None:
+    def add(self, command: Command, size: int, waiter: ClientRequest | OnApplied | ResultWaiter) -> None:
         """Add a command to the open batch. `size` is the size of its request in bytes. Raises Overloaded."""
         config, batch = self._config, self._open_batch
         deadline = NEVER
@@ -444,7 +451,7 @@ class WriteService(Service):
         """
         self.propose_command(build_command(op), on_applied)
 
-    def propose_command(self, command: Command, on_applied: OnApplied = lambda: None) -> None:
+    def propose_command(self, command: Command, on_applied: OnApplied | ResultWaiter = lambda: None) -> None:
         """Like `propose`, for a complete command of any session."""
         self.batches.add(command, len(codec.pack(command)), on_applied)
         self.wake()
@@ -510,6 +517,8 @@ class WriteService(Service):
                     waiter.on_success(waiter, revision, result)
                     continue
                 add_reply(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result, waiter)
+            elif isinstance(waiter, ResultWaiter):
+                waiter.on_result((status, revision, result))
             elif waiter is not None:
                 waiter()
 
