@@ -5,6 +5,7 @@
     buckets                                the names of etcd's buckets, and the format of revisions
     revisions, auth                        the history; users and roles
     supplement                             the bucket for state that etcd's format cannot represent
+    version_index, packed_rows             the versions of a native snapshot by revision, in little memory
     reader, writer                         whole files
 
 The other modules inspect the data directory of a stopped member, and never write to it:

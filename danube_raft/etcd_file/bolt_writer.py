@@ -39,10 +39,13 @@ Buckets: TypeAlias = Mapping[bytes, Callable[[], Iterable[Item]]]
 """By name: a function that returns the same keys and values on each call, in key order."""
 
 
-def write_bolt(buckets: Buckets) -> tuple[int, Iterator[bytes]]:
-    """The size of the database in bytes, and the parts of the file: the database, then its SHA-256."""
-    dry_run_generator = _PageGenerator()
-    deque(dry_run_generator.bucket_pages(buckets), maxlen=0)
+def write_bolt(buckets: Buckets, placeholders: Buckets | None = None) -> tuple[int, Iterator[bytes]]:
+    """The size of the database in bytes, and the parts of the file: the database, then its SHA-256.
+
+    `placeholders` replace buckets while the pages are counted. They have the same keys, and values of the same lengths.
+    """
+    dry_run_generator = _PageGenerator(is_dry_run=True)
+    deque(dry_run_generator.bucket_pages({**buckets, **(placeholders or {})}), maxlen=0)
     meta = BoltMeta(
         MAGIC,
         VERSION,
@@ -72,11 +75,15 @@ def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:
     yield digest.digest()
 
 
+def _count_pages(body_bytes: int) -> int:
+    """The number of pages that a page with this body occupies, including its overflow pages."""
+    return -(-(PAGE_HEADER.size + body_bytes) // PAGE_BYTES)
+
+
 def _pack_page(page_number: int, kind: int, element_count: int, body: bytes) -> bytes:
-    overflow_pages = (PAGE_HEADER.size + len(body) - 1) // PAGE_BYTES
-    return (PAGE_HEADER.pack(page_number, kind, element_count, overflow_pages) + body).ljust(
-        (1 + overflow_pages) * PAGE_BYTES, b"\0"
-    )
+    page_count = _count_pages(len(body))
+    header = PAGE_HEADER.pack(page_number, kind, element_count, page_count - 1)
+    return (header + body).ljust(page_count * PAGE_BYTES, b"\0")
 
 
 def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
@@ -103,9 +110,10 @@ def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
 
 
 class _PageGenerator:
-    """Generates pages, and numbers them in that order."""
+    """Generates pages, and numbers them in that order. A dry run numbers the leaves without packing them."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_dry_run: bool = False) -> None:
+        self._is_dry_run = is_dry_run
         self.next_page_number = _FREELIST_PAGE_NUMBER + 1
         self.root_page = 0
 
@@ -123,6 +131,9 @@ class _PageGenerator:
             first_key, _ = page_items[0] if page_items else (b"", b"")
             tree_level_pages.append((first_key, self.next_page_number))
             elements, offset = [], ELEMENT_BYTES * len(page_items)
+            if self._is_dry_run:
+                self.next_page_number += _count_pages(offset + sum(map(len, chain.from_iterable(page_items))))
+                continue
             for key, value in page_items:
                 elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
                 offset += len(key) + len(value) - ELEMENT_BYTES

@@ -7,6 +7,7 @@ negative int64 appears as its two's complement. The store keeps lease ids in the
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, Final
 
 from danube_raft.errors import Corrupt
@@ -14,6 +15,8 @@ from danube_raft.errors import Corrupt
 _WIRE_TYPE_VARINT: Final = 0
 _WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
+_FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))
+"""The size of a tag and a varint, by the varint's bit length. A field that is zero is omitted."""
 
 
 def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]:
@@ -86,24 +89,61 @@ def _decode_long_varint(data: bytes, offset: int, first_byte: int) -> tuple[int,
 
 def encode(*fields: int | bytes | list[bytes]) -> bytes:
     """A message with the fields 1, 2, … Zero and empty fields are omitted, but the items of a list never are."""
-    data = bytearray()
+    parts = []
     tag = 0
     for field in fields:
         tag += 8
         if not field:
             continue
         if isinstance(field, int):
-            _append_varint(data, tag | _WIRE_TYPE_VARINT, field)
+            parts.append(_encode_varint(tag | _WIRE_TYPE_VARINT, field))
             continue
         for item in field if isinstance(field, list) else (field,):
-            _append_varint(data, tag | _WIRE_TYPE_BYTES, len(item))
-            data += item
-    return bytes(data)
+            parts += _encode_varint(tag | _WIRE_TYPE_BYTES, len(item)), item
+    return b"".join(parts)
 
 
-def _append_varint(data: bytearray, tag: int, number: int) -> None:
-    data.append(tag)
+def encode_key_value(key: bytes, create_revision: int, revision: int, version: int, value: bytes, lease: int) -> bytes:
+    """A faster `encode` for etcd's message KeyValue, whose first four fields are never zero or empty."""
+    revision_field = _encode_varint(0x18, revision)
+    return b"".join(
+        (
+            _encode_frequent_varint(0x0A, len(key)),
+            key,
+            b"\x10" + revision_field[1:] if create_revision == revision else _encode_varint(0x10, create_revision),
+            revision_field,
+            _encode_frequent_varint(0x20, version),
+            _encode_frequent_varint(0x2A, len(value)) if value else b"",
+            value,
+            _encode_varint(0x30, lease) if lease else b"",
+        )
+    )
+
+
+def key_value_bytes(
+    key_length: int, create_revision: int, revision: int, version: int, value_length: int, lease: int
+) -> int:
+    """The size of a KeyValue, without encoding it."""
+    return (
+        _FIELD_BYTES[key_length.bit_length()]
+        + key_length
+        + _FIELD_BYTES[create_revision.bit_length()]
+        + _FIELD_BYTES[revision.bit_length()]
+        + _FIELD_BYTES[version.bit_length()]
+        + _FIELD_BYTES[value_length.bit_length()]
+        + value_length
+        + _FIELD_BYTES[lease.bit_length()]
+    )
+
+
+def _encode_varint(tag: int, number: int) -> bytes:
+    """A tag and the varint that follows it."""
+    data = [tag]
     while number > 0x7F:
         data.append(number & 0x7F | 0x80)
         number >>= 7
     data.append(number)
+    return bytes(data)
+
+
+_encode_frequent_varint: Final = lru_cache(maxsize=1_024)(_encode_varint)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from operator import itemgetter
 from typing import Final
 
 from danube_raft.errors import Corrupt
@@ -24,7 +23,7 @@ from danube_raft.etcd_file.buckets import REVISION_STRUCT, TOMBSTONE_SUFFIX, pac
 from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
-from danube_raft.wire.byte_key import AnyKey, key_bytes, to_key
+from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
 from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
@@ -34,13 +33,6 @@ MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
 They are kept as long as a transaction can return them.
 """
 _RESERVED_KEY_PREFIXES: Final = tuple(map(str.encode, RESERVED_PREFIXES))
-
-
-def _versions_in_revision_order(history: History) -> Iterator[Record]:
-    compaction_revision = history.compaction_revision
-    base_versions = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
-    versions_at_compaction = [version for version in base_versions if version[MOD_REVISION] <= compaction_revision]
-    return chain(sorted(versions_at_compaction, key=itemgetter(MOD_REVISION)), history.events)
 
 
 def etcd_compaction_revision(history: History) -> int:
@@ -53,18 +45,32 @@ def etcd_compaction_revision(history: History) -> int:
     return max(history.events_complete_after and history.events_complete_after + 1, history.gap_revision)
 
 
-def encode_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
-    """The items of the bucket."""
+def encode_version(record: Record) -> bytes:
+    """The value of a version's item."""
+    key, value, create_revision, revision, version, lease, _ = record
+    if value is None:
+        return protobuf.encode(key_bytes(key))
+    return protobuf.encode_key_value(key_bytes(key), create_revision, revision, version, value, lease)
+
+
+def encoded_version_bytes(record: Record) -> int:
+    """The length of `encode_version(record)`."""
+    key, value, create_revision, revision, version, lease, _ = record
+    if value is None:
+        return protobuf.key_value_bytes(key_size(key), 0, 0, 0, 0, 0)
+    return protobuf.key_value_bytes(key_size(key), create_revision, revision, version, len(value), lease)
+
+
+def encode_revisions(
+    versions: Iterable[tuple[int, bool, bytes]], newest_revision: int
+) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket, for (revision, is a tombstone, encoded version) in revision order."""
     last_revision = sub_revision = 0
-    for key, value, create_revision, revision, version, lease, _ in _versions_in_revision_order(history):
+    for revision, is_tombstone, data in versions:
         sub_revision = sub_revision + 1 if revision == last_revision else 0
         last_revision = revision
         revision_key = pack_revision(revision, sub_revision)
-        if value is None:
-            yield revision_key + TOMBSTONE_SUFFIX, protobuf.encode(key_bytes(key))
-        else:
-            yield revision_key, protobuf.encode(key_bytes(key), create_revision, revision, version, value, lease)
-    newest_revision = max(history.revision, etcd_compaction_revision(history))
+        yield revision_key + TOMBSTONE_SUFFIX if is_tombstone else revision_key, data
     if newest_revision > max(last_revision, 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
         # item.

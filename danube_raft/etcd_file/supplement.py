@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import starmap
+from itertools import count, islice, starmap
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -67,7 +67,7 @@ class SavedSession(NamedTuple):
 
 
 class Supplement(NamedTuple):
-    """The content of the bucket. The defaults stand for a file that has none."""
+    """The content of the bucket. The defaults stand for a file that has none. `items` reads each list once."""
 
     cluster_id: int = 0
     revision: int = 0
@@ -75,13 +75,13 @@ class Supplement(NamedTuple):
     cluster_ms: int = 0
     next_lease_id: int = 1
     stored_quota_bytes: int = 0
-    created_ms: Sequence[tuple[int, int]] = ()
+    created_ms: Iterable[tuple[int, int]] = ()
     """(create revision, time): the keys that one revision creates share their time."""
-    counters: Sequence[tuple[str, int]] = ()
+    counters: Iterable[tuple[str, int]] = ()
     """(name, last id)"""
-    leases: Sequence[LeaseDetails] = ()
+    leases: Iterable[LeaseDetails] = ()
     users: Sequence[RecordedUser] = ()
-    sessions: Sequence[SavedSession] = ()
+    sessions: Iterable[SavedSession] = ()
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""
@@ -89,8 +89,11 @@ class Supplement(NamedTuple):
         header = (FORMAT_VERSION, *header_fields) if self.stored_quota_bytes else (1, *header_fields[:-1])
         sections: list[Any] = [header, *self[_HEADER_FIELD_COUNT:]]
         for section_number, items in enumerate(sections):
-            for block_number, start_index in enumerate(range(0, len(items), ITEMS_PER_BLOCK)):
-                data = codec.pack(items[start_index : start_index + ITEMS_PER_BLOCK])
+            remaining_items = iter(items)
+            for block_number in count():
+                if not (block := list(islice(remaining_items, ITEMS_PER_BLOCK))):
+                    break
+                data = codec.pack(block)
                 yield bytes((section_number,)) + block_number.to_bytes(4), crc32(data).to_bytes(4) + data
 
 

@@ -12,7 +12,7 @@
 | writes that a full store still accepts | `quota.py` |
 | reads and watches | `reads.py`, `counts.py`; `watches.py`, `events.py` |
 | lookup of events and watches by key | `event_index.py`, `prefixes.py` |
-| snapshot encoding | `snapshot.py`, `restorer.py` |
+| snapshot encoding | `snapshot.py`, `restorer.py`, `snapshot_reader.py` |
 
 Invariants of the whole package:
 

@@ -54,22 +54,28 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
 
     Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `gc_paused`.
     """
-    nonempty_chunks = (chunk for chunk in chunks if chunk)
-    first_chunk = next(nonempty_chunks, b"\0")
-    if first_chunk[0] != FORMAT:
-        _raise_unsupported_format(first_chunk[0])
-    decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
-    try:
-        decoded_objects = list(chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))))
-        decoder.finish()
-    except Malformed as error:
-        raise Corrupt(f"the snapshot is corrupt at byte {decoder.consumed_bytes + 1}: {error}") from None
+    decoded_objects = [decoded_object for decoded_object, _ in decode_objects(chunks)]
     try:
         return _restore_machine(decoded_objects, report_progress)
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(
             f"the snapshot matches its checksums, but this version cannot read the state in it: {error}"
         ) from error
+
+
+def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
+    """Yield the header and each block, with the offset of its end. Raises Corrupt or NewerFormat."""
+    nonempty_chunks = (chunk for chunk in chunks if chunk)
+    first_chunk = next(nonempty_chunks, b"\0")
+    if first_chunk[0] != FORMAT:
+        _raise_unsupported_format(first_chunk[0])
+    decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
+    try:
+        for decoded_object in chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))):
+            yield decoded_object, decoder.consumed_bytes + 1
+        decoder.finish()
+    except Malformed as error:
+        raise Corrupt(f"the snapshot is corrupt at byte {decoder.consumed_bytes + 1}: {error}") from None
 
 
 def _raise_unsupported_format(format_version: int) -> None:
@@ -157,7 +163,7 @@ def _restore_cluster_section(
     machine.unconfirmed_members = set(cluster_section.unconfirmed_members)
     machine.has_user_copies = cluster_section.has_user_copies
     machine.stored_quota_bytes = cluster_section.stored_quota_bytes
-    machine.users.attach_accounts(_restore_accounts(accounts, roles, cluster_section))
+    machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
 
 
 def _restore_record(fields: Any) -> Record:
@@ -208,7 +214,8 @@ def _restore_leases(
     return Leases.restore(next_id, leases)
 
 
-def _restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection) -> Accounts:
+def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection) -> Accounts:
+    """Build the accounts and roles from the items of their sections."""
     accounts = Accounts()
     accounts.by_name = {name: Account(*fields) for name, *fields in account_items}
     accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}

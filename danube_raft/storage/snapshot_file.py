@@ -290,6 +290,32 @@ class ChunkReader:
         self._file.close()
 
 
+class PayloadReader:
+    """An open snapshot file whose payload is read at any offset, without verification. It survives its deletion."""
+
+    def __init__(self, path: Path) -> None:
+        """Open the file. Raises DiskFailed."""
+        self._path = path
+        with convert_os_errors(path, "read"):
+            self._descriptor = os.open(path, os.O_RDONLY)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read `length` bytes of the payload, which may span frames. Raises DiskFailed."""
+        frame_number, offset_in_frame = divmod(offset, MAX_FRAME_BYTES)
+        if (bytes_in_frame := MAX_FRAME_BYTES - offset_in_frame) < length:
+            return self.read(offset, bytes_in_frame) + self.read(offset + bytes_in_frame, length - bytes_in_frame)
+        file_offset = HEADER_BYTES + (frame_number + 1) * _FRAME_HEADER_STRUCT.size + offset
+        try:
+            return os.pread(self._descriptor, length, file_offset)
+        except OSError:
+            # The context manager would cost more than the read if every call entered it.
+            with convert_os_errors(self._path, "read"):
+                raise
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+
 def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
         raise _corrupt_error(path, f"is truncated: it has {len(header)} bytes")

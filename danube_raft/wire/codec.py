@@ -64,6 +64,11 @@ def unpack_with_maps(data: bytes) -> Any:
     return _unpack(data)
 
 
+def unpack_verified(data: bytes) -> Any:
+    """A faster `unpack`, for bytes that match the checksum of an object that has been decoded before."""
+    return msgpack.unpackb(data, use_list=False)
+
+
 def _unpack(data: bytes, **limits: Any) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, max_ext_len=0, **limits)

@@ -18,6 +18,8 @@ from danube_raft.etcd_file.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYT
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
 from danube_raft.etcd_file.writer import write_etcd_file
+from danube_raft.kv.snapshot import encode
+from danube_raft.kv.snapshot_reader import SnapshotReader
 
 FILES = Path(__file__).parent.parent / "etcd_file" / "files"
 NAMES = sorted(path.stem for path in FILES.glob("*.gz"))
@@ -31,10 +33,16 @@ def extract_real_file(directory, name="3.7.4.snapshot"):
     return path
 
 
+def convert_snapshot(payload):
+    """The file in etcd's format for the payload of a native snapshot."""
+    snapshot = SnapshotReader([payload], lambda offset, length: payload[offset : offset + length])
+    return b"".join(write_etcd_file(snapshot, CLUSTER_ID)[1])
+
+
 def write_snapshot_file(directory, machine):
     """The file that `etcdctl snapshot save` gets from a node with this state."""
     path = directory / "written.db"
-    path.write_bytes(b"".join(write_etcd_file(machine, CLUSTER_ID)[1]))
+    path.write_bytes(convert_snapshot(b"".join(encode(machine))))
     return path
 
 

@@ -5,7 +5,7 @@
 2. The node takes a snapshot in its own format, which only admins may request.
 3. A child process converts that file (`snapshot_export.py`). Its output is read only as fast as the client reads it.
 
-The child holds a copy of the state, so one export runs at a time. The call of a client that stops reading fails.
+One export runs at a time, which bounds the memory for its index. The call of a client that stops reading fails.
 """
 
 from __future__ import annotations

@@ -3,18 +3,20 @@
 It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no files,
 so it can be killed without cleanup. On failure it writes the reason to stderr.
 
-The process holds a copy of the state. It has a lower CPU priority than the node and is the OOM killer's first choice.
+The process holds an index of the file, not the state. It keeps the file open, because the node deletes old snapshots.
+It has a lower CPU priority than the node, and is the OOM killer's first choice because a client can retry a save.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from contextlib import closing
 from pathlib import Path
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd_file.writer import write_etcd_file
-from danube_raft.kv.restorer import restore
+from danube_raft.kv.snapshot_reader import SnapshotReader
 from danube_raft.node.system.child_process import prepare_child
 from danube_raft.storage import snapshot_file
 
@@ -25,8 +27,11 @@ OUTPUT_BUFFER_BYTES = 1 << 16
 def export(path: Path) -> None:
     """Write the snapshot in etcd's format to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
     cluster_id = snapshot_file.read_meta(path).cluster_id
-    database_bytes, chunks = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
-    with os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as output:
+    with (
+        closing(snapshot_file.PayloadReader(path)) as payload,
+        os.fdopen(sys.stdout.fileno(), "wb", OUTPUT_BUFFER_BYTES, closefd=False) as output,
+    ):
+        database_bytes, chunks = write_etcd_file(SnapshotReader(snapshot_file.read(path), payload.read), cluster_id)
         output.write(database_bytes.to_bytes(8))
         output.writelines(chunks)
 

@@ -94,7 +94,7 @@ class MessageReader:
 def prepare_child(name: str, parent_pid: int, *, is_expendable: bool = False) -> None:
     """Name this process, and have it die with its parent.
 
-    An expendable process loads a large state for one task: it is the OOM killer's first choice and collects no garbage.
+    An expendable process does one repeatable task: it is the OOM killer's first choice and collects no garbage.
     """
     from danube_raft.node.system import prctl  # noqa: PLC0415 -- it cannot be imported on Windows
 
