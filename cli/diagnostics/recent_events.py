@@ -87,7 +87,7 @@ def check_restarts(survey: Survey) -> list[Finding]:
 
 
 def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
-    """Snapshots and digests whose forked process has failed recently."""
+    """Snapshots and digests that have failed recently."""
     return [
         Finding(
             WARNING,

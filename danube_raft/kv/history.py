@@ -24,7 +24,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import merge
 from operator import is_not, itemgetter
-from typing import Any
+from typing import Any, Protocol
 
 from danube_raft.errors import Compacted, FutureRevision
 from danube_raft.kv.gc_tuning import GcTrackedDict
@@ -47,7 +47,7 @@ OVERSIZED_REVISION_FACTOR = 4
 everything in a full store would leave it full."""
 
 
-def _total_state_bytes(versions: Collection[Record]) -> int:
+def total_state_bytes(versions: Collection[Record]) -> int:
     """Return the sum of `record.record_state_bytes`, without a function call per record."""
     values = filter(None, map(_get_value, versions))
     return RECORD_OVERHEAD_BYTES * len(versions) + sum(map(len, map(_get_key, versions))) + sum(map(len, values))
@@ -55,6 +55,19 @@ def _total_state_bytes(versions: Collection[Record]) -> int:
 
 def _index_in_version_chain(chain: list[Record], version: Record) -> int:
     return bisect_left(chain, version[MOD_REVISION], key=_get_mod_revision)
+
+
+class HistoryObserver(Protocol):
+    """Sees every change in time to keep what the change removes (`frozen_history.py`)."""
+
+    def before_keys_change(self, keys: Collection[AnyKey]) -> None:
+        """The records or the chains of these distinct keys are about to change."""
+
+    def before_events_are_dropped(self, event_count: int) -> None:
+        """A compaction is about to drop this many of the oldest events."""
+
+    def after_versions_are_dropped(self, versions: list[Record]) -> None:
+        """A compaction has dropped these versions."""
 
 
 class History:
@@ -70,6 +83,7 @@ class History:
         "event_bytes",
         "events",
         "gap_revision",
+        "observers",
         "reclaimable_bytes",
         "records",
         "report_progress",
@@ -95,6 +109,7 @@ class History:
         """Called with the target revision before a compaction, so that watches can take their events first."""
         self.report_progress: Callable[[], None] = lambda: None
         """Called periodically during a long change, so that the supervisor does not consider the process stuck."""
+        self.observers: list[HistoryObserver] = []
         self._cached_oldest_revision_stats = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
         self._live_keys = KeyIndex()
@@ -122,9 +137,9 @@ class History:
         history.records = records
         history.chains = chains
         history.events = events
-        history.event_bytes = _total_state_bytes(events)
+        history.event_bytes = total_state_bytes(events)
         history.reclaimable_bytes = sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
-        history.state_bytes = _total_state_bytes(records.values()) + history.reclaimable_bytes
+        history.state_bytes = total_state_bytes(records.values()) + history.reclaimable_bytes
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
         history.gap_revision = gap_revision
@@ -139,6 +154,8 @@ class History:
         """Make `record` the current version of its key. `old_record` is the version that it replaces, or None."""
         key, value, _, revision, _, _, _ = record
         assert value is not None
+        for observer in self.observers:
+            observer.before_keys_change((key,))
         chain = self.chains.get(key)
         if old_record is None:
             if chain is not None:
@@ -173,6 +190,8 @@ class History:
 
     def _write_tombstones(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
         """Replace these keys with tombstones. There may be many, so the work is mostly done in built-in loops."""
+        for observer in self.observers:
+            observer.before_keys_change(keys)
         old_records = list(map(self.records.pop, keys))
         tombstones = [tombstone(key, revision) for key in keys]
         versions = [[old_record, new_version] for old_record, new_version in zip(old_records, tombstones, strict=True)]
@@ -185,8 +204,14 @@ class History:
         tombstone_bytes = RECORD_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
         self.event_bytes += tombstone_bytes
         self.state_bytes += tombstone_bytes
-        self.reclaimable_bytes += tombstone_bytes + _total_state_bytes(old_records)
+        self.reclaimable_bytes += tombstone_bytes + total_state_bytes(old_records)
         return old_records
+
+    def release_memory(self) -> None:
+        """Free all versions. The history is unusable afterwards."""
+        assert not self.observers, "a frozen state would lose its versions"
+        for container in (self.events, self.chains, self.records, self._live_keys, self._deleted_keys):
+            container.clear()
 
     # ---------------------------------------------------------------- compaction
 
@@ -233,7 +258,7 @@ class History:
         cached_revision, _, _ = self._cached_oldest_revision_stats
         if cached_revision != revision:
             event_count = self.event_position(revision + 1)
-            self._cached_oldest_revision_stats = revision, event_count, _total_state_bytes(self.events[:event_count])
+            self._cached_oldest_revision_stats = revision, event_count, total_state_bytes(self.events[:event_count])
         return self._cached_oldest_revision_stats
 
     def compact(self, revision: int) -> None:
@@ -249,6 +274,8 @@ class History:
             self._drop_superseded_versions(
                 self.events[chunk_start : min(drop_count, chunk_start + PROGRESS_INTERVAL_KEYS)], purged_keys
             )
+        for observer in self.observers:
+            observer.before_events_are_dropped(drop_count)
         del self.events[:drop_count]
         self.compaction_revision = revision
         self._deleted_keys.remove_sorted(sorted(purged_keys))
@@ -267,10 +294,13 @@ class History:
         This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
         """
         chains = self.chains
-        self.event_bytes -= _total_state_bytes(dropped_events)
+        self.event_bytes -= total_state_bytes(dropped_events)
         freed_versions: list[Record] = []
         # Each key is trimmed once, regardless of how many events it has.
-        for key, version in dict(zip(map(_get_key, dropped_events), dropped_events, strict=True)).items():
+        version_by_key = dict(zip(map(_get_key, dropped_events), dropped_events, strict=True))
+        for observer in self.observers:
+            observer.before_keys_change(version_by_key.keys() & chains.keys())
+        for key, version in version_by_key.items():
             chain = chains.get(key)
             if chain is None:
                 continue
@@ -286,9 +316,11 @@ class History:
                 freed_versions += chains.pop(key)
                 if key not in self.records:
                     purged_keys.append(key)
-        freed_bytes = _total_state_bytes(freed_versions)
+        freed_bytes = total_state_bytes(freed_versions)
         self.state_bytes -= freed_bytes
         self.reclaimable_bytes -= freed_bytes
+        for observer in self.observers:
+            observer.after_versions_are_dropped(freed_versions)
 
     def _count_superseded(self, chain: list[Record], version_at_compaction: Record) -> int:
         """Return how many versions of `chain` to drop.
@@ -307,6 +339,11 @@ class History:
         )
 
     # ---------------------------------------------------------------- reading
+
+    @property
+    def key_indexes(self) -> tuple[KeyIndex, KeyIndex]:
+        """The sorted live keys, and the sorted deleted keys that have a chain."""
+        return self._live_keys, self._deleted_keys
 
     @property
     def events_complete_after(self) -> int:

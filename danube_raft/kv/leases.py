@@ -21,13 +21,18 @@ The leases and the next ID are replicated. Each node derives a heap of deadlines
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
-from typing import Any
+from typing import Any, TypeAlias
 
 from sortedcontainers import SortedDict
 
+from danube_raft.kv.capture import Capture
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
+
+LeaseRow: TypeAlias = tuple[int, int, int, bool, str, int, tuple[AnyKey, ...]]
+"""An immutable copy of a lease: (id, ttl_ms, deadline_ms, private, owner, generation, keys)."""
 
 
 class LeaseState:
@@ -70,7 +75,7 @@ class LeaseState:
 class Leases:
     """All leases, with an index of their deadlines."""
 
-    __slots__ = ("_by_id", "_by_owner", "_deadline_heap", "next_id")
+    __slots__ = ("_by_id", "_by_owner", "_captures", "_deadline_heap", "next_id")
 
     def __init__(self) -> None:
         self.next_id = 1
@@ -78,6 +83,8 @@ class Leases:
         self._by_owner: dict[str, Any] = {}
         """Each user's leases by ID, so that listing them never scans the leases of other users."""
         self._deadline_heap: list[tuple[int, int]] = []
+        self._captures: list[Capture[LeaseRow]] = []
+        """Every change to a lease must first call `_save_for_captures`."""
 
     @classmethod
     def restore(cls, next_id: int, leases: list[LeaseState]) -> Leases:
@@ -103,6 +110,25 @@ class Leases:
         """Return all leases, sorted by ID."""
         return list(self._by_id.values())
 
+    @contextmanager
+    def capture(self) -> Iterator[Capture[LeaseRow]]:
+        """Yield the leases as they are now. They may change within the block."""
+        capture = Capture((self._by_id,), self._read_row)
+        self._captures.append(capture)
+        try:
+            yield capture
+        finally:
+            self._captures.remove(capture)
+
+    def _read_row(self, lease_id: int) -> LeaseRow | None:
+        if (lease := self._by_id.get(lease_id)) is None:
+            return None
+        return lease_id, lease.ttl_ms, lease.deadline_ms, lease.private, lease.owner, lease.generation, (*lease.keys,)
+
+    def _save_for_captures(self, lease_id: int) -> None:
+        for capture in self._captures:
+            capture.save((lease_id,))
+
     def iter_from(self, first_id: int, owner: str) -> Iterator[LeaseState]:
         """Iterate over an owner's leases in ID order, starting at `first_id`. An empty `owner` selects all leases."""
         leases = self._by_owner.get(owner, SortedDict()) if owner else self._by_id
@@ -118,6 +144,7 @@ class Leases:
                 self.next_id += 1
             lease_id = self.next_id
             self.next_id += 1
+        self._save_for_captures(lease_id)
         lease = LeaseState(lease_id, ttl_ms, now_ms + ttl_ms, private, owner)
         self._by_id[lease.id] = lease
         self._index_by_owner(lease)
@@ -146,6 +173,7 @@ class Leases:
 
     def renew(self, lease: LeaseState, ttl_ms: int, now_ms: int) -> None:
         """Set the deadline to `ttl_ms` from now. This invalidates any expiry that was already proposed."""
+        self._save_for_captures(lease.id)
         lease.ttl_ms = ttl_ms
         lease.deadline_ms = now_ms + ttl_ms
         lease.generation += 1
@@ -158,10 +186,12 @@ class Leases:
             if old_lease_id:
                 self.detach(old_lease_id, key)
             if new_lease_id:
+                self._save_for_captures(new_lease_id)
                 self._by_id[new_lease_id].keys[key] = None
 
     def detach(self, lease_id: int, key: AnyKey) -> None:
         """Detach `key` from a lease. A private lease is removed."""
+        self._save_for_captures(lease_id)
         lease = self._by_id[lease_id]
         del lease.keys[key]
         if lease.private:
@@ -169,6 +199,7 @@ class Leases:
 
     def drop(self, lease: LeaseState) -> None:
         """Remove a lease whose keys have been deleted."""
+        self._save_for_captures(lease.id)
         del self._by_id[lease.id]
         if lease.owner:
             del self._by_owner[lease.owner][lease.id]

@@ -13,6 +13,7 @@ that wrote it are the same object again, and all versions of a key share one str
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count, islice, starmap
 from typing import Any
@@ -54,13 +55,22 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
 
     Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `gc_paused`.
     """
-    decoded_objects = [decoded_object for decoded_object, _ in decode_objects(chunks)]
+    decoded_objects = deque(decoded_object for decoded_object, _ in decode_objects(chunks))
     try:
         return _restore_machine(decoded_objects, report_progress)
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(
             f"the snapshot matches its checksums, but this version cannot read the state in it: {error}"
         ) from error
+
+
+def read_header(chunks: Iterable[bytes]) -> SnapshotHeader:
+    """Decode only the header. Raises like `restore`."""
+    header_fields, _ = next(decode_objects(chunks), ((), 0))
+    try:
+        return SnapshotHeader(*header_fields)
+    except TypeError as error:
+        raise Corrupt(f"the snapshot has an invalid header: {error}") from error
 
 
 def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
@@ -84,12 +94,14 @@ def _raise_unsupported_format(format_version: int) -> None:
     raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
 
 
-def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int], None]) -> Machine:
-    header_fields, *blocks = decoded_objects
-    header = SnapshotHeader(*header_fields)
+def _restore_machine(decoded_objects: deque[Any], report_progress: Callable[[int], None]) -> Machine:
+    """Build the state, and release each block once it is used."""
+    header = SnapshotHeader(*decoded_objects.popleft())
     check_feature_level(header.feature_level)
-    sections: list[list[_Block]] = [[] for _ in SECTION_NAMES]
-    for section, block in blocks:
+    block_count = len(decoded_objects)
+    sections: list[deque[_Block]] = [deque() for _ in SECTION_NAMES]
+    while decoded_objects:
+        section, block = decoded_objects.popleft()
         sections[section].append(block)
     zeros_for_absent_sections = (0,) * (len(SECTION_NAMES) - section_count(header.feature_level))
     for name, section_blocks, expected_count in zip(
@@ -99,10 +111,10 @@ def _restore_machine(decoded_objects: list[Any], report_progress: Callable[[int]
         expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
     block_counter = count()
 
-    def with_progress(section_blocks: list[_Block]) -> Iterator[_Block]:
-        for block in section_blocks:
-            report_progress(100 * next(block_counter) // len(blocks))
-            yield block
+    def with_progress(section_blocks: deque[_Block]) -> Iterator[_Block]:
+        while section_blocks:
+            report_progress(100 * next(block_counter) // block_count)
+            yield section_blocks.popleft()
 
     (
         current_records,

@@ -31,16 +31,26 @@ The encoding does not depend on how a replica reached its state. Order is preser
 sessions), and everything else is sorted. Data that the reader can derive (chains, indexes, item sizes, the deadline
 heap) is omitted.
 
-`encode` returns the bytes in chunks. A reader must accept them split at any byte.
+`FrozenState` produces the bytes in short steps, between which the machine may apply entries. It first collects
+references to all items, because the header needs their numbers. It then encodes the items, and releases them as it
+goes. A reader must accept the chunks split at any byte.
 
 `kv/restorer.py` decodes these bytes. The on-disk framing and checksums belong in `storage/snapshot_file.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from heapq import merge
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from danube_raft.kv.capture import Capture
+from danube_raft.kv.frozen_history import FrozenHistory
+from danube_raft.kv.history import total_state_bytes
+from danube_raft.kv.leases import LeaseRow
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
 from danube_raft.wire import codec, features
@@ -83,6 +93,12 @@ MAX_ITEM_BYTES = 64 << 20
 never produce one."""
 CHUNK_BYTES = 512 << 10
 """A chunk is complete when it has at least this many bytes."""
+SLICE_ITEMS = 1024
+"""The number of items that one step collects or encodes."""
+
+_Section: TypeAlias = deque[Sequence[Any]]
+"""The items of a section, in slices."""
+_NO_CHUNK: Final = b""
 
 
 class SnapshotHeader(NamedTuple):
@@ -133,14 +149,143 @@ def cluster_section_field_count(feature_level: int) -> int:
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
-    """Encode the current state in chunks of 512 KiB to 1 MiB (or one larger item).
+    """Encode the current state in chunks. The machine may apply entries while the caller consumes them."""
+    return filter(None, FrozenState(machine))
 
-    The machine may apply entries while the caller consumes the chunks, because everything mutable is copied before this
-    function returns. The copy takes about 0.5 s per million records.
+
+class FrozenState(Iterator[bytes]):
+    """The encoding of the state as of this object's creation, whose cost does not grow with the keys or the leases.
+
+    Each step takes a few milliseconds. It returns a chunk of 512 KiB to 1 MiB (or one larger item), or no bytes.
     """
-    sections = _collect_sections(machine)
+
+    def __init__(self, machine: Machine, slice_items: int = SLICE_ITEMS) -> None:
+        self._slice_items = slice_items
+        self._captures = ExitStack()
+        self._history = self._captures.enter_context(closing(FrozenHistory(machine.history)))
+        self._leases = self._captures.enter_context(machine.leases.capture())
+        self._sessions = machine.sessions.freeze()
+        self._header = _build_header(machine)
+        self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
+        for section, items in _copy_small_sections(machine).items():
+            self._sections[section].append(items)
+        self._unencoded_bytes = machine.history.state_bytes
+        """An upper bound of the size of the versions that this object still refers to."""
+        self._steps = self._run()
+
+    def __next__(self) -> bytes:
+        return next(self._steps)
+
+    def close(self) -> None:
+        """Release the state before the last step. Idempotent."""
+        self._steps.close()
+        self._captures.close()
+        self._sections.clear()
+
+    @property
+    def pinned_bytes(self) -> int:
+        """An upper bound of the size of the versions that only this object keeps in memory."""
+        return min(self._history.dropped_bytes, self._unencoded_bytes)
+
+    def _run(self) -> Generator[bytes, None, None]:
+        with self._captures:
+            for _ in self._collect_sections():
+                yield _NO_CHUNK
+            sections = self._sections[: section_count(self._header.feature_level)]
+            header = self._header._replace(counts=tuple(sum(map(len, section)) for section in sections))
+            has_urls_in_header = header.etcd_urls and header.feature_level < features.CLUSTER_SECTION
+            preamble = bytes((FORMAT,)) + codec.pack(header if has_urls_in_header else header[:-1])
+            yield from self._encode_chunks(preamble, sections)
+
+    def _collect_sections(self) -> Iterator[None]:
+        history, slice_items = self._history, self._slice_items
+        # The events come first, because they look up the records.
+        events = (
+            [_encode_event(event, history.records) for event in events] for events in history.event_slices(slice_items)
+        )
+        yield from self._collect(EVENTS_SECTION, events)
+        yield from self._collect(CURRENT_RECORDS_SECTION, history.records.slices(slice_items))
+        yield from self._collect(PAST_VERSIONS_SECTION, history.past_versions.slices(slice_items))
+        yield from self._collect(LEASE_KEYS_SECTION, self._split_leases(self._leases.slices(slice_items)))
+        sessions = (
+            (client_id, last_used_ms, low_water_serial, len(results))
+            for client_id, last_used_ms, low_water_serial, results in self._sessions.export()
+        )
+        yield from self._collect(SESSIONS_SECTION, self._slice(sessions))
+        results = (
+            (request_serial, *result)
+            for *_, results in self._sessions.export()
+            for request_serial, result in sorted(results.items())
+        )
+        yield from self._collect(RESULTS_SECTION, self._slice(results))
+
+    def _collect(self, section: int, slices: Iterable[Sequence[Any]]) -> Iterator[None]:
+        for items in slices:
+            self._sections[section].append(items)
+            yield
+
+    def _slice(self, items: Iterable[Any]) -> Iterator[list[Any]]:
+        iterator = iter(items)
+        return iter(lambda: list(islice(iterator, self._slice_items)), [])
+
+    def _split_leases(self, row_slices: Iterable[list[LeaseRow]]) -> Iterator[list[AnyKey]]:
+        """Fill the section of the leases, and yield their sorted keys in slices."""
+        for rows in row_slices:
+            self._sections[LEASES_SECTION].append([(*row[:-1], len(row[-1])) for row in rows])
+            sorted_keys: list[AnyKey] = []
+            for *_, keys in rows:
+                if len(sorted_keys) + len(keys) <= self._slice_items:
+                    sorted_keys += sorted(keys)
+                    continue
+                yield sorted_keys
+                sorted_keys, runs = [], []
+                for run in self._slice(keys):
+                    runs.append(sorted(run))
+                    yield []
+                yield from self._slice(merge(*runs))
+            yield sorted_keys
+
+    def _encode_chunks(self, preamble: bytes, sections: list[_Section]) -> Iterator[bytes]:
+        chunk, size = [preamble], len(preamble)
+        for section, slices in enumerate(sections):
+            for block in self._encode_blocks(section, slices):
+                chunk.append(block)
+                size += len(block)
+                if size >= CHUNK_BYTES:
+                    yield b"".join(chunk)
+                    chunk, size = [], 0
+                elif not block:
+                    yield _NO_CHUNK
+        if size:
+            yield b"".join(chunk)
+
+    def _encode_blocks(self, section: int, slices: _Section) -> Iterator[bytes]:
+        """Yield the packed blocks of a section, and no bytes at the end of each step."""
+        pack = codec.packer()
+        size = step_items = 0
+        block: list[bytes] = []
+        while slices:
+            items = slices.popleft()
+            for packed_item in map(pack, items):
+                if block and (size + len(packed_item) > MAX_BLOCK_BYTES or len(block) == MAX_BLOCK_ITEMS):
+                    yield _pack_block(section, block)
+                    block, size = [], 0
+                block.append(packed_item)
+                size += len(packed_item)
+            if section == CURRENT_RECORDS_SECTION:
+                self._unencoded_bytes -= total_state_bytes(items)
+            step_items += len(items)
+            if step_items >= self._slice_items:
+                step_items = 0
+                yield _NO_CHUNK
+        if block:
+            yield _pack_block(section, block)
+
+
+def _build_header(machine: Machine) -> SnapshotHeader:
+    """Return the header, without its counts."""
     history = machine.history
-    header = SnapshotHeader(
+    return SnapshotHeader(
         machine.applied_index,
         machine.applied_term,
         machine.cluster_ms,
@@ -152,20 +297,14 @@ def encode(machine: Machine) -> Iterator[bytes]:
         history.event_bytes,
         machine.sessions.cached_bytes,
         machine.feature_level,
-        tuple(map(len, sections)),
+        (),
         tuple(sorted(machine.etcd_urls.items())),
     )
-    has_urls_in_header = machine.etcd_urls and machine.feature_level < features.CLUSTER_SECTION
-    packed_header = codec.pack(header if has_urls_in_header else header[:-1])
-    return _encode_chunks(bytes((FORMAT,)) + packed_header, sections)
 
 
-def _collect_sections(machine: Machine) -> list[list[Any]]:
-    """The items of each section, in the order of the section numbers."""
-    history, leases, sessions = machine.history, machine.leases.all(), list(machine.sessions.export())
-    records, compaction_revision = history.records, history.compaction_revision
+def _copy_small_sections(machine: Machine) -> dict[int, list[Any]]:
+    """Return the items of the sections that do not grow with the data."""
     accounts = machine.users.accounts
-    oldest_versions = [(key, chain[0]) for key, chain in history.chains.items()]
     cluster_section = ClusterSection(
         is_auth_enabled=accounts.is_enabled,
         auth_revision=accounts.revision,
@@ -174,33 +313,16 @@ def _collect_sections(machine: Machine) -> list[list[Any]]:
         wall_ms=machine.wall_ms,
         unconfirmed_members=sorted(machine.unconfirmed_members),
         has_user_copies=machine.has_user_copies,
-        oldest_revision=history.oldest_revision,
+        oldest_revision=machine.history.oldest_revision,
         stored_quota_bytes=machine.stored_quota_bytes,
     )
-    sections: list[list[Any]] = [
-        [records[key] for key in history.keys("", None)],
-        [version for _, version in sorted(oldest_versions) if version[MOD_REVISION] <= compaction_revision],
-        [_encode_event(event, records) for event in history.events],
-        [
-            (lease.id, lease.ttl_ms, lease.deadline_ms, lease.private, lease.owner, lease.generation, len(lease.keys))
-            for lease in leases
-        ],
-        [key for lease in leases for key in sorted(lease.keys)],
-        [
-            (node, boot_epoch, batch_sequence_number)
-            for node, (boot_epoch, batch_sequence_number) in sorted(machine.origins.items())
-        ],
-        [
-            (client_id, last_used_ms, low_water_serial, len(results))
-            for client_id, last_used_ms, low_water_serial, results in sessions
-        ],
-        [(request_serial, *result) for *_, results in sessions for request_serial, result in sorted(results.items())],
-        list(machine.alarms.active),
-        [(name, *account) for name, account in sorted(accounts.by_name.items())],
-        sorted(accounts.roles.items()),
-        list(cluster_section[: cluster_section_field_count(machine.feature_level)]),
-    ]
-    return sections[: section_count(machine.feature_level)]
+    return {
+        LAST_BATCH_IDS_SECTION: [(node, *last_batch_id) for node, last_batch_id in sorted(machine.origins.items())],
+        ALARMS_SECTION: list(machine.alarms.active),
+        ACCOUNTS_SECTION: [(name, *account) for name, account in sorted(accounts.by_name.items())],
+        ROLES_SECTION: sorted(accounts.roles.items()),
+        CLUSTER_SECTION: list(cluster_section[: cluster_section_field_count(machine.feature_level)]),
+    }
 
 
 def section_count(feature_level: int) -> int:
@@ -208,39 +330,10 @@ def section_count(feature_level: int) -> int:
     return ALARMS_SECTION if feature_level < features.CLUSTER_SECTION else len(SECTION_NAMES)
 
 
-def _encode_event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[AnyKey, int] | Record:
+def _encode_event(event: Record, records: Capture[Record]) -> AnyKey | tuple[AnyKey, int] | Record:
     if event[VALUE] is None:
         return event[KEY], event[MOD_REVISION]
     return event[KEY] if records.get(event[KEY]) is event else event
-
-
-def _encode_chunks(preamble: bytes, sections: list[list[Any]]) -> Iterator[bytes]:
-    chunk, size = [preamble], len(preamble)
-    for section, items in enumerate(sections):
-        for block in _encode_blocks(section, items):
-            chunk.append(block)
-            size += len(block)
-            if size >= CHUNK_BYTES:
-                yield b"".join(chunk)
-                chunk, size = [], 0
-    if chunk:
-        yield b"".join(chunk)
-
-
-def _encode_blocks(section: int, items: Iterable[Any]) -> Iterator[bytes]:
-    """The packed blocks of a section."""
-    pack = codec.packer()
-    size = 0
-    block: list[bytes] = []
-    for item in items:
-        packed_item = pack(item)
-        if block and (size + len(packed_item) > MAX_BLOCK_BYTES or len(block) == MAX_BLOCK_ITEMS):
-            yield _pack_block(section, block)
-            block, size = [], 0
-        block.append(packed_item)
-        size += len(packed_item)
-    if block:
-        yield _pack_block(section, block)
 
 
 def _pack_block(section: int, block: list[bytes]) -> bytes:

@@ -91,6 +91,11 @@ class ReplicatedState:
         """Whether the state has reached the quota, so that writes that need space are rejected."""
         return self.state_bytes >= self.quota_bytes
 
+    def release_memory(self) -> None:
+        """Free the parts that can be large, even if others still refer to this state. It is unusable afterwards."""
+        self.history.release_memory()
+        self.leases, self.sessions = Leases(), Sessions()
+
     def upgrade_feature_level(self, level: int) -> None:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)

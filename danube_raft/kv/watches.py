@@ -118,6 +118,11 @@ class Watches:
     def __len__(self) -> int:
         return len(self._watches)
 
+    def detach(self) -> None:
+        """Take what the watches need from the history, which may then be released. `attach` must follow."""
+        self._distribute_events()
+        self.index = EventIndex(self._history)
+
     def attach(self, history: History) -> None:
         """Switch to the history of an installed snapshot, which must not be older. Cursors are preserved."""
         self._distribute_events()

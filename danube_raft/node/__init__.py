@@ -30,7 +30,7 @@ The path of a put (`client/`, `wire/`, `raft/` and `kv/` are siblings of this pa
 
 The life of a snapshot:
 
-1. `kv_server/snapshot_scheduler.py` decides when to take it; a forked child (`system/forked_job.py`) writes it.
+1. `kv_server/snapshot_scheduler.py` decides when to take it; a background job (`kv_server/jobs.py`) writes it.
 2. `kv_server/snapshot_files.py` keeps the two newest snapshots.
 3. `consensus/snapshot_coordinator.py` purges the part of the log that they replace.
 4. `consensus/snapshot_sender.py` sends a snapshot to a node whose next entry has been purged.

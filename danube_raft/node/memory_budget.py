@@ -1,10 +1,10 @@
 """The sizing rule: how large a store fits in a node's memory limit, and how large the node's buffers may be.
 
-    memory limit ≥ 2.5 x store + 300 MiB
+    memory limit ≥ 1.4 x store + 200 MiB
 
-The store counts twice, because a forked job may copy all of its pages, and because a node loads a snapshot from the
-leader beside its current state. Each copy takes up to a quarter more memory than the size that the quota counts. The
-rest is for the processes, their buffers and the requests in flight.
+A node holds its store once. The factor covers the difference between real memory and the size that the quota counts,
+and the versions that a background job pins, up to an eighth of the largest store. A job that pins more lowers the
+capacity until it has released them. The rest is for the processes, their buffers and the requests in flight.
 
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
 use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
@@ -20,8 +20,9 @@ from math import ceil
 from danube_raft.config import MIB, Config
 from danube_raft.node.system.memory import MemoryLimit
 
-MEMORY_PER_STORE_BYTE = 2.5
-OVERHEAD_BYTES = 300 * MIB
+MEMORY_PER_STORE_BYTE = 1.4
+OVERHEAD_BYTES = 200 * MIB
+PINNED_DIVISOR = 8
 SMALL_LIMIT_DIVISOR = 16
 """A limit below the overhead still allows a store of this fraction, because a small store needs little overhead."""
 MAX_RESERVE_BYTES = 64 * MIB
@@ -57,9 +58,10 @@ def required_memory_bytes(store_bytes: int) -> int:
     return ceil(MEMORY_PER_STORE_BYTE * ceil(store_bytes / MIB)) * MIB + OVERHEAD_BYTES
 
 
-def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int) -> int:
-    """Return the memory capacity of a node whose store has `store_bytes`. The result is positive."""
+def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0) -> int:
+    """Return the positive memory capacity of a node whose store has `store_bytes`, and whose jobs pin further bytes."""
     capacity_bytes = largest_store_bytes(limit.limit_bytes)
+    capacity_bytes = max(1, capacity_bytes - max(0, pinned_bytes - capacity_bytes // PINNED_DIVISOR))
     if limit.free_bytes is None:
         return capacity_bytes
     reserve_bytes = min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR)

@@ -66,9 +66,8 @@ def build_handler(
 
     Each endpoint is added to `endpoints` as it is created, the supervisor's first, so that the caller can close them
     after an error. `listener_zmq_context` is the context for the listening port, which must be the only port in that
-    context (`transport/authenticator.py`). `runs_in_own_process` allows the handler to fork, which it must not do in a
-    thread. `on_state_loaded` is called after a complete state has been loaded. `on_progress` is called repeatedly while
-    a thread runs a long operation. Raises PortInUse.
+    context (`transport/authenticator.py`). `on_state_loaded` is called after a complete state has been loaded.
+    `on_progress` is called repeatedly while a thread runs a long operation. Raises PortInUse.
     """
     boot_epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
@@ -106,7 +105,7 @@ def build_handler(
         endpoints[LINKS] = PeerLinks(context, counters, keys)
         endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
         return consensus
-    handler = _build_kv_server(boot, counters, report_progress, runs_in_own_process, on_state_loaded)
+    handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
         listener_zmq_context,
@@ -146,20 +145,18 @@ def _build_kv_server(
     boot: Boot,
     counters: Counter[str],
     report_progress: Callable[[str], None],
-    runs_in_own_process: bool,
     on_state_loaded: Callable[[], None],
 ) -> KvServer:
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
+    from danube_raft.node.kv_server.job_worker import ThreadWorker  # noqa: PLC0415
+    from danube_raft.node.kv_server.jobs import Job  # noqa: PLC0415
     from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
-    from danube_raft.node.system import forked_job  # noqa: PLC0415
     from danube_raft.node.system.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     snapshot_dir = SnapshotDir(locate_store(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     snapshot_files = SnapshotFiles(snapshot_dir, counters, report_progress, on_state_loaded, boot.read_only)
-    background_job_factory: forked_job.StartJob = forked_job.ForkedJob if runs_in_own_process else forked_job.SlicedJob
+    create_job = partial(Job, start_worker=ThreadWorker)
     auth_marker = AuthMarker(locate_store(boot.config.data_dir))
-    return KvServer(
-        boot, counters, snapshot_files, background_job_factory, time.perf_counter_ns, THIS_HOST, auth_marker
-    )
+    return KvServer(boot, counters, snapshot_files, create_job, time.perf_counter_ns, THIS_HOST, auth_marker)

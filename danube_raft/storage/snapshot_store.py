@@ -144,12 +144,6 @@ class SnapshotDir:
         with closing(self.open_chunk_reader(meta)) as reader:
             return reader.read(offset, max_bytes)
 
-    def discard(self, index: int, term: int) -> None:
-        """Delete the temporary file of an interrupted `writer`, but not a finished snapshot. Raises DiskFailed."""
-        temp_name = SnapshotMeta(index, term, self._cluster_id).name + TEMP_SUFFIX
-        with convert_os_errors(self.directory, "delete an unfinished snapshot in"):
-            self._delete([name for name in self._list_names() if name == temp_name])
-
     def delete(self, meta: SnapshotMeta) -> None:
         """Delete one snapshot, durably. Raises DiskFailed."""
         with convert_os_errors(self.directory, "delete a corrupt snapshot in"):

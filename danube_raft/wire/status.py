@@ -397,7 +397,7 @@ class BackupStatus(TypedDict, total=False):
 
 
 class JobFailures(TypedDict, total=False):
-    """When a forked job of the kv-server last failed, as Unix time."""
+    """When a background job of the kv-server last failed, as Unix time."""
 
     snapshots_failed_at_ms: int
     """Unix time in milliseconds of the last failed snapshot; absent if none has failed."""

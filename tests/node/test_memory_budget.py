@@ -7,7 +7,7 @@ from danube_raft.node import memory_budget as budget
 from danube_raft.node.system.memory import MemoryLimit
 
 
-@pytest.mark.parametrize(("limit_mib", "store_mib"), [(8, 1), (256, 16), (400, 40), (2_048, 699), (5_420, 2_048)])
+@pytest.mark.parametrize(("limit_mib", "store_mib"), [(8, 1), (192, 12), (256, 40), (2_048, 1_320), (3_068, 2_048)])
 def test_largest_store_follows_the_sizing_rule(limit_mib, store_mib):
     assert budget.largest_store_bytes(limit_mib * MIB) == store_mib * MIB
 
@@ -20,16 +20,21 @@ def test_advised_memory_fits_the_quota(quota_bytes):
 def test_oversized_quota_names_the_limit_and_both_remedies():
     text, advice = budget.describe_oversized_quota(2_048 * MIB, 400 * MIB, "cgroup")
     assert "limit of 400 MiB (cgroup)" in text
-    assert advice == "give the node 5420 MiB of memory, or run `danube-raft quota set 40MiB`"
+    assert advice == "give the node 3068 MiB of memory, or run `danube-raft quota set 142MiB`"
 
 
-@pytest.mark.parametrize(("free_mib", "capacity_mib"), [(None, 699), (1_000, 699), (74, 110), (54, 90)])
+@pytest.mark.parametrize(("free_mib", "capacity_mib"), [(None, 1_320), (1_500, 1_320), (74, 110), (54, 90)])
 def test_capacity_falls_only_when_free_memory_is_nearly_gone(free_mib, capacity_mib):
     limit = MemoryLimit(2_048 * MIB, "cgroup", free_mib and free_mib * MIB)
     assert budget.memory_capacity_bytes(limit, 100 * MIB) == capacity_mib * MIB
 
 
+@pytest.mark.parametrize(("pinned_mib", "capacity_mib"), [(165, 1_320), (200, 1_285)])
+def test_versions_that_a_job_pins_lower_the_capacity_beyond_their_allowance(pinned_mib, capacity_mib):
+    assert budget.memory_capacity_bytes(MemoryLimit(2_048 * MIB, "cgroup"), 0, pinned_mib * MIB) == capacity_mib * MIB
+
+
 def test_small_limit_reduces_buffers_and_history():
     assert budget.fit_settings_to_memory(Config(), MemoryLimit(2_048 * MIB, "cgroup")) == Config()
     config = budget.fit_settings_to_memory(Config(log_cache_bytes=MIB), MemoryLimit(416 * MIB, "cgroup"))
-    assert (config.log_cache_bytes, config.waiting_max_bytes, config.history_max_bytes) == (MIB, 13 * MIB, 23 * MIB)
+    assert (config.log_cache_bytes, config.waiting_max_bytes, config.history_max_bytes) == (MIB, 13 * MIB, 77 * MIB)

@@ -6,10 +6,8 @@ import signal
 import socket
 import subprocess
 import time
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 from data_dirs import build_data_dir
 from real_node import PROCESSES, WAIT_S, RealNode, embedded_node, is_within_limit, until
@@ -109,9 +107,7 @@ def test_sigterm_to_all_processes_stops_cleanly(tmp_path):
     """systemd signals all processes of a service at once."""
     with RealNode(tmp_path / "data") as node:
         for child in node.processes()[1:]:
-            # A forked digest job may have exited since the listing.
-            with suppress(psutil.NoSuchProcess):
-                child.terminate()
+            child.terminate()
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
         assert is_within_limit(elapsed_s, 3)

@@ -54,7 +54,7 @@ CRASH_WITH_ENDLESS_CLEANUP = "LocalEdge.close = lambda _: signal.pause(); raise 
 class LimitedNode(RealNode):
     """A node whose processes may each allocate `limit_mib`."""
 
-    limit_mib = 400
+    limit_mib = 256
 
     def command(self, *arguments):
         limit = ["prlimit", f"--data={self.limit_mib * MIB}"] if arguments[:2] == ("node", "start") else []
@@ -77,7 +77,7 @@ def test_full_node_rejects_growth_restarts_and_accepts_deletes(tmp_path):
         with pytest.raises(NoSpace, match="not enough memory"):
             store.put("/small", 1)
         report = node.run("doctor", "--endpoints", node.endpoint, "--timeout", "30s").stdout
-        assert "does not fit in the memory limit of 400 MiB (RLIMIT_DATA)" in report
+        assert "does not fit in the memory limit of 256 MiB (RLIMIT_DATA)" in report
         assert "not enough memory" in report
         assert store.delete_prefix("/fill/") == 42
         until(lambda: can_put(store, "/new"), "room after the delete")

@@ -1,4 +1,4 @@
-"""Snapshots of a real node: a forked child writes them while the node serves, and a restart loads them."""
+"""Snapshots of a real node: a background job writes them while the node serves, and a restart loads them."""
 
 import signal
 

@@ -61,7 +61,7 @@ from tests.simulator.observed_handlers import ObservedConsensus, ObservedKvServe
 from tests.simulator.process import MonotonicClock, Process
 from tests.simulator.rolling_upgrade import OldKvServer
 from tests.simulator.schedule import MS, SECOND
-from tests.simulator.slow_jobs import make_job_starter
+from tests.simulator.slow_jobs import make_job_factory
 from tests.simulator.snapshot_steps import SnapshotSteps
 from tests.simulator.wall_clock import WallClock
 
@@ -182,9 +182,9 @@ class Node:
             env.report_fact(StartedReadOnly(self.node_id))
         boot_info = Boot(config, identity, self.bootstrap_record, 1, self.read_only, self.previous_node_ids)
         snapshot_files = SnapshotFiles(self._open_snapshot_dir(), Counter(), read_only=self.read_only)
-        start_job = make_job_starter(self._rng, self._background_jobs, lambda: self.has_slow_background_jobs)
+        create_job = make_job_factory(self._rng, self._background_jobs, lambda: self.has_slow_background_jobs)
         kv_server_class = OldKvServer if self.old_feature_level else ObservedKvServer
-        self._kv_server = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, start_job)
+        self._kv_server = kv_server_class(boot_info._replace(keys=env.keys), Counter(), snapshot_files, create_job)
         if self.old_feature_level:
             self._kv_server.max_feature_level = self.old_feature_level
         self._kv_server.on_snapshot_loaded = self._on_snapshot_loaded

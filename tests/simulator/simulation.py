@@ -28,8 +28,8 @@ The seed enables these variations:
   lose votes or acknowledged entries, or return after their node was replaced (`member_changes.py`). At the end, the
   running nodes must be exactly the members.
 
-The simulator does not cover bootstrapping, the forked snapshot writer (snapshots are written in slices within the
-process), long polls for watches and leadership, sockets, or the supervisor. Each of these has its own tests.
+The simulator does not cover bootstrapping, the worker thread of background jobs (their generators run in the event
+loop), long polls for watches and leadership, sockets, or the supervisor. Each of these has its own tests.
 """
 
 import random

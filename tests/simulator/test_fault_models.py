@@ -7,7 +7,6 @@ A simulator whose disks kept everything, or whose cut links delivered frames, wo
 import itertools
 import random
 from collections import Counter
-from functools import partial
 
 import pytest
 from kv_snapshots import populated_machine
@@ -15,9 +14,9 @@ from kv_snapshots import populated_machine
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.handler import Handler
+from danube_raft.node.kv_server.jobs import Job
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
-from danube_raft.node.system.forked_job import SlicedJob
+from danube_raft.node.kv_server.snapshot_scheduler import decode_snapshot_meta, write_snapshot
 from danube_raft.storage.durable_mark import DurableMark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.recovery import LogBase
@@ -31,7 +30,7 @@ from tests.simulator.process import MonotonicClock, Process
 from tests.simulator.schedule import MS, SECOND, Schedule
 from tests.simulator.settings import Options
 from tests.simulator.simulation import Simulation
-from tests.simulator.slow_jobs import make_job_starter
+from tests.simulator.slow_jobs import make_job_factory
 
 
 def make_log_write(seq):
@@ -374,22 +373,21 @@ def test_slowing_a_snapshot_job_does_not_change_the_written_file():
     """The simulator tests the product's snapshots only if its slow jobs write identical files."""
     machine = populated_machine()
 
-    def run_job(start_job):
-        job = start_job(
-            SNAPSHOT_PROCESS_NAME,
-            partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryDirectory(), 77), Counter()), machine),
-        )
-        job.send_input(ZERO_CHAIN_HASH)
+    def run_job(create_job):
+        files = SnapshotFiles(MemorySnapshots(MemoryDirectory(), 77), Counter())
+        job = create_job(write_snapshot(files, machine.applied_index, machine.applied_term), machine)
+        job.worker.put(ZERO_CHAIN_HASH)
         for polls in itertools.count(1):
-            outcome = job.poll()
+            job.step()
+            outcome = job.worker.poll()
             if outcome is not None:
                 return decode_snapshot_meta(outcome), polls
         raise AssertionError
 
-    expected, _ = run_job(SlicedJob)
+    expected, _ = run_job(Job)
     poll_counts = set()
     for seed in range(20):
-        outcome, polls = run_job(make_job_starter(random.Random(seed), []))
+        outcome, polls = run_job(make_job_factory(random.Random(seed), []))
         assert outcome == expected
         poll_counts.add(polls)
     assert max(poll_counts) > 1

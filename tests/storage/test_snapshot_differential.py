@@ -121,10 +121,10 @@ class DiskVersusMemory(RuleBasedStateMachine):
             content[offset] ^= 1 << offset % 8
             path.write_bytes(content)
 
-    @rule(index=st.integers(1, 9), term=st.integers(1, 3), discard=st.booleans())
-    def delete(self, index, term, discard):
+    @rule(index=st.integers(1, 9), term=st.integers(1, 3))
+    def delete(self, index, term):
         oldest = SnapshotMeta(index, term, CLUSTER)
-        result = self.run_on_both(lambda store: store.discard(index, term) if discard else store.delete_before(oldest))
+        result = self.run_on_both(lambda store: store.delete_before(oldest))
         assert result is None
 
     @precondition(lambda self: self.metas)

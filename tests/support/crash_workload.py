@@ -4,14 +4,13 @@
 is acknowledged. SOURCE holds the leader's snapshots. `expected_states()` returns the expected state after each step.
 
 The workload covers every kind of change: creating the data directory, one or several appends per fsync, terms and
-votes, a conflict that truncates the log, snapshots by the kv-server's forked child (which also deletes old snapshots),
+votes, a conflict that truncates the log, snapshots by the kv-server's job thread (which also deletes old snapshots),
 purges, snapshot installation with and without a conflicting log, and restarts in between.
 """
 
 import select
 import sys
 from collections import Counter
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,11 +21,12 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.node import boot
 from danube_raft.node.handler import CONSENSUS
+from danube_raft.node.kv_server.job_worker import JobFailure, ThreadWorker
+from danube_raft.node.kv_server.jobs import Job
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_PROCESS_NAME, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import decode_snapshot_meta, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
-from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
 from danube_raft.storage.entry_format import CHAIN_BYTES
@@ -230,10 +230,11 @@ class Workload:
         )
 
     def _snapshot(self, number, step):
-        job = ForkedJob(SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self._snapshot_files, _state(*step)))
-        job.send_input(self._chains[step.index])
-        while (outcome := job.poll()) is None:
-            select.select([], [], [], POLL_S)
+        job = Job(write_snapshot(self._snapshot_files, step.index, step.term), _state(*step), ThreadWorker)
+        job.worker.put(self._chains[step.index])
+        while (outcome := job.worker.poll()) is None:
+            if not job.step():
+                select.select([], [], [], POLL_S)
         assert not isinstance(outcome, JobFailure), outcome.reason
         acknowledge(number)
         self._snapshot_files.add(decode_snapshot_meta(outcome))

@@ -13,8 +13,8 @@ from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.handler import KvServer
+from danube_raft.node.kv_server.jobs import Job
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
@@ -72,7 +72,7 @@ class SteppedKv(SteppedHandler):
         config=SMALL_LIMITS,
         node_id=1,
         boot_epoch=1,
-        start_job=SlicedJob,
+        create_job=Job,
         store=None,
         read_only=False,
         keys=None,
@@ -84,7 +84,7 @@ class SteppedKv(SteppedHandler):
         self.store = SnapshotDir(directory, CLUSTER_ID) if store is None else store
         boot = Boot(config, Identity(node_id, CLUSTER_ID, boot_epoch), None, 3, read_only, keys=keys)
         files = SnapshotFiles(self.store, self.counters, on_state_loaded=self._settle, read_only=read_only)
-        self.kv = KvServer(boot, self.counters, files, start_job)
+        self.kv = KvServer(boot, self.counters, files, create_job)
         super().__init__(self.kv)
         self.tick()
 

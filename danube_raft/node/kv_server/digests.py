@@ -29,24 +29,16 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, Overloaded, Rejected, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Verdict, compare_reports
-from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
+from danube_raft.node.kv_server.jobs import Job, JobService
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import (
-    ABANDONED,
-    JobFailure,
-    JobRunner,
-    JobSteps,
-    Outcome,
-    SnapshotEncoder,
-    StartJob,
-)
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.cluster_operations import (
     DigestOp,
@@ -57,8 +49,6 @@ from danube_raft.wire.cluster_operations import (
 )
 from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.status import KvStatus
-
-DIGEST_PROCESS_NAME = b"dr-digest"
 
 NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
 
@@ -72,18 +62,16 @@ class _DigestComparison(NamedTuple):
     verdict: Verdict
 
 
-def hash_state(machine: Machine, encode: SnapshotEncoder) -> JobSteps:
-    """Compute the SHA-256 of the current state. Its encoding (`kv/snapshot.py`) is identical on every replica."""
-    hasher, chunks = hashlib.sha256(), encode(machine)
-    yield
-    for chunk in chunks:
+def hash_state() -> JobSteps:
+    """Compute the SHA-256 of a state. Its encoding (`kv/snapshot.py`) is identical on every replica."""
+    hasher = hashlib.sha256()
+    while chunk := (yield):
         hasher.update(chunk)
-        yield
     return hasher.digest()
 
 
 class DigestService(Service):
-    """Requests, computes and compares digests on one node. `start_job` starts the background hashing job."""
+    """Requests, computes and compares digests on one node."""
 
     def __init__(
         self,
@@ -91,7 +79,7 @@ class DigestService(Service):
         admission: Admission,
         write_service: WriteService,
         snapshot_dir: SnapshotDir,
-        start_job: StartJob,
+        jobs: JobService,
         level_raiser: LevelRaiser,
         level_confirmation: LevelConfirmation,
     ) -> None:
@@ -102,9 +90,8 @@ class DigestService(Service):
         self._level_raiser = level_raiser
         self._level_confirmation = level_confirmation
         self._snapshot_dir = snapshot_dir
-        self._hash_job_runner = JobRunner(
-            start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes)
-        )
+        self._jobs = jobs
+        self._hash_job: Job | None = None
         self._waiting_requests: PendingRequests[None] = PendingRequests(
             QueueLimit(replica.config, "{} digest requests are already pending; retry shortly")
         )
@@ -125,11 +112,10 @@ class DigestService(Service):
         self._last_digest_request_at = now
         self._replica.machine.digests.on_change = self.subscribe_to_applied_entries
 
-    def state_replaced(self, now: int) -> None:
+    def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Discard the digests of the old state, which do not apply to the new state."""
         self._replica.machine.digests.on_change = self.subscribe_to_applied_entries
         self._comparable_digest_indexes.clear()
-        self._hash_job_runner.abandon(now)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
@@ -150,7 +136,7 @@ class DigestService(Service):
         if self._last_comparison.verdict.is_majority_possible:
             self._compare_digest_reports(self._last_comparison.entry_index, wait_for_reports=False)
         self._comparable_digest_indexes.append(index)
-        if self._hash_job_runner.is_busy:
+        if self._hash_job is not None:
             log.info(
                 "skipped the digest at index %d: the digest at index %d is still in progress",
                 index,
@@ -158,14 +144,11 @@ class DigestService(Service):
             )
             return
         self._last_hashed_log_index = index
-        self._hash_job_runner.start(
-            DIGEST_PROCESS_NAME, partial(hash_state, machine), partial(self._on_hash_done, index), now
-        )
-        self._hash_job_runner.send_input(b"begin")
+        self._hash_job = self._jobs.create(hash_state(), machine, partial(self._on_hash_done, index), now)
+        self._jobs.enqueue(self._hash_job, now)
 
     def tick(self, now: int) -> None:
-        """Poll the hashing job, compare new reports, and request the next digest if it is due."""
-        self._hash_job_runner.tick(now)
+        """Compare new reports, and request the next digest if it is due."""
         self._serve_waiting_requests(now)
         for index in self._replica.machine.digests.pop_indexes_with_new_reports():
             self._compare_digest_reports(index)
@@ -174,9 +157,11 @@ class DigestService(Service):
         if now >= self._next_digest_request_at:
             self._last_digest_request_at, self._has_requested_digest = now, True
             self._write_service.propose(DigestOp())
-        self.wake(min(self._hash_job_runner.poll_at, self._next_digest_request_at, self._waiting_requests.deadline))
+        self.wake(min(self._next_digest_request_at, self._waiting_requests.deadline))
 
     def _on_hash_done(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
+        self._hash_job = None
+        self.wake()
         if outcome is ABANDONED:
             return
         if isinstance(outcome, JobFailure):
@@ -261,16 +246,14 @@ class DigestService(Service):
         """
         interval_ms = self._level_raiser.digest_interval_ms(is_first_request=not self._has_requested_digest)
         return (
-            NEVER
-            if interval_ms is None or self._hash_job_runner.is_busy
-            else self._last_digest_request_at + interval_ms
+            NEVER if interval_ms is None or self._hash_job is not None else self._last_digest_request_at + interval_ms
         )
 
     # ---------------------------------------------------------------- clients
 
     def _request_digest(self, request: ClientRequest, now: int) -> None:
         """Start a digest. While this node is hashing, the request waits, because the node would skip that digest."""
-        if self._hash_job_runner.is_busy:
+        if self._hash_job is not None:
             self._waiting_requests.add(None, request)
             self.wake(request.deadline)
         else:
@@ -281,7 +264,7 @@ class DigestService(Service):
         for _, request in self._waiting_requests.pop_overdue(now):
             message = f"the digest at index {self._last_hashed_log_index} has not finished yet; retry shortly"
             self._replica.reject(request, Overloaded(message))
-        if self._hash_job_runner.is_busy:
+        if self._hash_job is not None:
             return
         for _, request in self._waiting_requests.pop_matching(lambda _: True):
             try:
@@ -295,14 +278,11 @@ class DigestService(Service):
         rows = [DigestRow(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
         self._replica.respond(request, DigestReportsResult(index, rows))
 
-    def close(self) -> None:
-        self._hash_job_runner.abandon(0)
-
     def report(self) -> KvStatus:
         return {
             "digest_index": self._last_comparison.entry_index,
             "digest_difference": self._mismatch_description,
-            "digest_pid": self._hash_job_runner.pid,
+            "digest_pid": 0 if self._hash_job is None else self._jobs.pid,
             "digests": self._computed_digest_count,
             "digests_failed": self._failed_digest_count,
         }

@@ -40,6 +40,7 @@ from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
 from danube_raft.node.kv_server.etcd_url import EtcdUrlAnnouncer
 from danube_raft.node.kv_server.housekeeping import Housekeeping
+from danube_raft.node.kv_server.jobs import CreateJob, Job, JobService
 from danube_raft.node.kv_server.leadership import LeadershipService
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
@@ -59,7 +60,6 @@ from danube_raft.node.kv_server.usage_service import UsageService
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import SlicedJob, StartJob
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
@@ -86,7 +86,7 @@ def _message_bytes(message: FromClient) -> int:
 
 
 class KvServer(Handler):
-    """Handler of the kv-server process. `start_job` starts background jobs, and `stopwatch` measures apply time.
+    """Handler of the kv-server process. `create_job` creates background jobs, and `stopwatch` measures durations.
 
     `auth_marker` is None if the node has no data directory.
     """
@@ -98,7 +98,7 @@ class KvServer(Handler):
         boot: Boot,
         counters: Counter[str],
         files: SnapshotFiles,
-        start_job: StartJob = SlicedJob,
+        create_job: CreateJob = Job,
         stopwatch: Stopwatch = null_stopwatch,
         host: Host = NO_HOST,
         auth_marker: AuthMarker | None = None,
@@ -120,18 +120,19 @@ class KvServer(Handler):
         self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
         self._applied_index_reporter = AppliedIndexReporter(config)
-        self._create_services(boot, files, start_job, host)
+        self._create_services(boot, files, create_job, host)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
         self._build_dispatch_tables()
 
-    def _create_services(self, boot: Boot, files: SnapshotFiles, start_job: StartJob, host: Host) -> None:
+    def _create_services(self, boot: Boot, files: SnapshotFiles, create_job: CreateJob, host: Host) -> None:
         replica = self.replica
         read_queue = self._read_queue = ReadQueue(replica)
-        self.snapshots = SnapshotService(replica, read_queue, files, start_job, self._replace_state)
+        jobs = self.jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
+        self.snapshots = SnapshotService(replica, read_queue, files, jobs, self._discard_state, self._replace_state)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.watches = WatchService(replica, read_queue, self.access)
         self.writes = WriteService(replica, self.access, read_queue)
-        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up)
+        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up, jobs)
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
@@ -150,8 +151,10 @@ class KvServer(Handler):
         self._services: tuple[Service, ...] = (
             self.admission,
             self._memory,
+            # Must precede the services that own jobs.
+            jobs,
             DigestService(
-                replica, self.admission, self.writes, files.store, start_job, self._level_raiser, level_confirmation
+                replica, self.admission, self.writes, files.store, jobs, self._level_raiser, level_confirmation
             ),
             self._level_raiser,
             quota_service,
@@ -386,6 +389,12 @@ class KvServer(Handler):
         if self._stopwatch() - self._progress_reported_at >= APPLY_PROGRESS_INTERVAL_NS:
             self.snapshots.files.report_progress()
             self._progress_reported_at = self._stopwatch()
+
+    def _discard_state(self) -> None:
+        """Free the state, so that the node never holds it beside the leader's. `_replace_state` must follow."""
+        for service in self._services:
+            service.discarding_state()
+        self.replica.machine.release_memory()
 
     def _replace_state(self, machine: Machine, now: int) -> None:
         """Replace the state machine with one that was loaded from a snapshot."""

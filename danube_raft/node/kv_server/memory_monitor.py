@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.node.kv_server.jobs import JobService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.memory_budget import (
     apply_limit_setting,
@@ -50,7 +51,11 @@ class MemoryMonitor(Service):
     """Tracks how much the store may still grow. `read_limit` returns the system's memory limit, if it is known."""
 
     def __init__(
-        self, replica: Replica, read_limit: Callable[[], MemoryLimit | None], is_caught_up: Callable[[], bool]
+        self,
+        replica: Replica,
+        read_limit: Callable[[], MemoryLimit | None],
+        is_caught_up: Callable[[], bool],
+        jobs: JobService,
     ) -> None:
         self.messages = {SpaceStatus: self._on_space_status}
         self.capacity_bytes = UNLIMITED_BYTES
@@ -63,6 +68,7 @@ class MemoryMonitor(Service):
         self._replica = replica
         self._read_limit = read_limit
         self._is_caught_up = is_caught_up
+        self._jobs = jobs
         self._limit: MemoryLimit | None = None
         self._measured_at = -MEASURE_INTERVAL_MS
         self._next_trim_at = 0
@@ -120,7 +126,7 @@ class MemoryMonitor(Service):
         if limit is None:
             return
         state_bytes = self._replica.machine.state_bytes
-        self._own_capacity_bytes = memory_capacity_bytes(limit, state_bytes)
+        self._own_capacity_bytes = memory_capacity_bytes(limit, state_bytes, self._jobs.pinned_bytes)
         is_free_memory_exhausted = self._own_capacity_bytes <= state_bytes < largest_store_bytes(limit.limit_bytes)
         if is_free_memory_exhausted and now >= self._next_trim_at:
             self._next_trim_at = now + MEASURE_INTERVAL_MS

@@ -73,6 +73,9 @@ class Service:
     def state_shrunk(self, before_bytes: int, now: int) -> None:
         """Called after an entry has shrunk the history from a size of `before_bytes`."""
 
+    def discarding_state(self) -> None:
+        """Called before the state is released to make room for the leader's snapshot. `state_replaced` follows."""
+
     def state_replaced(self, now: int) -> None:
         """Called after a snapshot has replaced the replica's state."""
 

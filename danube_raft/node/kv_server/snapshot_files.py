@@ -23,14 +23,18 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import TypeVar
 
 from danube_raft.config import MIB
 from danube_raft.errors import Corrupt, DiskFailed, Fatal, NewerFormat, StateLost
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.restorer import restore
+from danube_raft.kv.restorer import read_header, restore
+from danube_raft.kv.snapshot import SnapshotHeader
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.local import SnapshotsFound
+
+T = TypeVar("T")
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -121,9 +125,16 @@ class SnapshotFiles:
         Raises StateLost if it is corrupt, so that the node restarts and requests another. May also raise NewerFormat or
         DiskFailed.
         """
+        return self._install(index, term, self._read)
+
+    def install_without_loading(self, index: int, term: int) -> SnapshotHeader:
+        """Like `install`, for a node that has applied this index already. The log-writer has verified the file."""
+        return self._install(index, term, lambda meta: read_header(self.store.read(meta)))
+
+    def _install(self, index: int, term: int, read: Callable[[SnapshotMeta], T]) -> T:
         try:
             meta = self._find_installed_snapshot(index, term)
-            machine = self._read(meta)
+            content = read(meta)
         except Corrupt as error:
             raise StateLost(
                 f"the snapshot from the leader is corrupt; restarting to request another: {error.message}"
@@ -132,7 +143,7 @@ class SnapshotFiles:
             self.store.replace_diverged(meta)
             self._divergence_log_index = 0
         self._retain_only((meta,))
-        return machine
+        return content
 
     def _find_installed_snapshot(self, index: int, term: int) -> SnapshotMeta:
         # A disk failure here restarts the node, so an I/O error must not be treated as a missing snapshot.
@@ -166,7 +177,7 @@ class SnapshotFiles:
             log.warning("failed to delete old snapshots: %s", error.message)
 
     def delete_old(self) -> None:
-        """Delete old snapshots from the child process that has just written one. Logs nothing. Raises DiskFailed."""
+        """Delete old snapshots from the worker thread that has just written one. Logs nothing. Raises DiskFailed."""
         if self._retained_snapshots:
             self.store.delete_before(self._retained_snapshots[0])
 

@@ -35,21 +35,15 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader, NoSpace
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
+from danube_raft.kv.snapshot import SnapshotHeader
 from danube_raft.node.histogram import Histogram
+from danube_raft.node.kv_server.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
+from danube_raft.node.kv_server.jobs import Job, JobService
 from danube_raft.node.kv_server.memory import ShrinkDetector
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.system.forked_job import (
-    ABANDONED,
-    JobFailure,
-    JobRunner,
-    JobSteps,
-    Outcome,
-    SnapshotEncoder,
-    StartJob,
-)
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
 from danube_raft.wire.cluster_operations import (
@@ -63,9 +57,6 @@ from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
 from danube_raft.wire.status import KvStatus
 
-SNAPSHOT_PROCESS_NAME = b"dr-snapshot"
-VERIFY_PROCESS_NAME = b"dr-check"
-
 BACKOFF_FACTOR = 2
 BACKOFF_MIN_MS = 2_000
 ESTIMATED_BASE_DURATION_MS = 500
@@ -78,7 +69,7 @@ def backoff_ms(duration_ms: int, max_ms: int) -> int:
     """Return the minimum interval between snapshots: `BACKOFF_FACTOR` times the last duration, within limits.
 
     The log is retained back to the older of two snapshots, so a long interval costs disk space: at 10 MB/s of log, 30
-    seconds cost 2 x 300 MB. A short interval costs CPU time, although at a low priority.
+    seconds cost 2 x 300 MB. A short interval costs CPU time.
     """
     return min(max(BACKOFF_FACTOR * duration_ms, BACKOFF_MIN_MS), max_ms)
 
@@ -88,24 +79,20 @@ def estimate_duration_ms(state_bytes: int) -> int:
     return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATED_WRITE_BYTES_PER_MS
 
 
-def write_snapshot(files: SnapshotFiles, machine: Machine, encode: SnapshotEncoder) -> JobSteps:
-    """Write a snapshot of the current state. Decode the result with `decode_snapshot_meta`.
+def write_snapshot(files: SnapshotFiles, index: int, term: int) -> JobSteps:
+    """Write the snapshot of the state at an entry. Decode the result with `decode_snapshot_meta`.
 
-    The job first waits for the chain hash of the log up to and including the last applied entry.
+    The first input is the chain hash of the log up to and including that entry.
     """
-    index, term = machine.applied_index, machine.applied_term
-    chunks = encode(machine)
     chain_hash = yield
     writer = files.store.writer(index, term, chain_hash)
     try:
-        for chunk in chunks:
+        while chunk := (yield):
             writer.write(chunk)
-            yield
-    except GeneratorExit:
+        meta = writer.commit()
+    finally:
         writer.abort()
-        raise
-    meta = writer.commit()
-    # Deleting a large file takes on the order of 0.1 s, so the child does it. The kv-server deletes whatever remains.
+    # Deleting a large file takes on the order of 0.1 s, so the worker does it. The event loop deletes whatever remains.
     with suppress(DiskFailed):
         files.delete_old()
     return codec.pack(tuple(meta))
@@ -116,7 +103,7 @@ def decode_snapshot_meta(result: bytes) -> SnapshotMeta:
     return SnapshotMeta(*codec.unpack(result))
 
 
-def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: SnapshotEncoder) -> JobSteps:
+def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta) -> JobSteps:
     """Verify a snapshot and delete it if it is corrupt. The result describes the corruption, or is empty."""
     yield
     try:
@@ -131,7 +118,7 @@ def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: SnapshotEncoder)
 class SnapshotService(Service):
     """Takes, verifies and loads the snapshots of one node.
 
-    `replace_state` replaces the state of the whole kv-server.
+    `discard_state` and `replace_state` act on the state of the whole kv-server.
     """
 
     def __init__(
@@ -139,7 +126,8 @@ class SnapshotService(Service):
         replica: Replica,
         read_queue: ReadQueue,
         files: SnapshotFiles,
-        start_job: StartJob,
+        jobs: JobService,
+        discard_state: Callable[[], None],
         replace_state: Callable[[Machine, int], None],
     ) -> None:
         self.operations = {
@@ -157,7 +145,10 @@ class SnapshotService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._replace_state = replace_state
-        self._job_runner = JobRunner(start_job, lambda: replica.config.snapshot_timeout_ms(replica.machine.state_bytes))
+        self._discard_state = discard_state
+        self._jobs = jobs
+        self._job: Job | None = None
+        self._job_created_at = 0
         self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
         self.wakeup_applied_bytes_threshold = NEVER
@@ -192,21 +183,25 @@ class SnapshotService(Service):
     @gc_paused()
     def _install(self, message: local.SnapshotInstalled, now: int) -> None:
         """Switch to the leader's snapshot, unless this node has already applied its index."""
+        if message.index <= self._replica.machine.applied_index:
+            self._finish_load(self.files.install_without_loading(message.index, message.term), now)
+            return
+        # If the load fails, the process exits and has no use for the old state.
+        self._discard_state()
         machine = self.files.install(message.index, message.term)
-        if machine.applied_index > self._replica.machine.applied_index:
-            self._replace_state(machine, now)
+        self._replace_state(machine, now)
         self._finish_load(machine, now)
 
-    def _finish_load(self, machine: Machine, now: int) -> None:
-        """Reset the schedule after loading `machine`, and report the snapshot and the applied index to consensus."""
-        self._job_runner.abandon(now)
+    def _finish_load(self, snapshot: Machine | SnapshotHeader, now: int) -> None:
+        """Reset the schedule after a load, and report the snapshot and the applied index to consensus."""
+        machine = self._replica.machine
+        self._jobs.abandon(self._job)
         self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, NEVER
         self._last_snapshot_due_at = now
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
         meta = self.files.newest
         if meta is not None:
-            self._replica.send(_build_snapshot_done_message(meta, machine.cluster_ms, machine.configuration))
-        machine = self._replica.machine
+            self._replica.send(_build_snapshot_done_message(meta, snapshot.cluster_ms, snapshot.configuration))
         self._replica.send(Applied(machine.applied_index, machine.feature_level))
         self._shrink_detector.reset()
         self.wake()
@@ -222,7 +217,7 @@ class SnapshotService(Service):
     @property
     def is_busy(self) -> bool:
         """Whether a snapshot is being written or verified."""
-        return self._job_runner.is_busy
+        return self._job is not None
 
     def request_snapshot(self, now: int) -> None:
         """Take a snapshot as soon as no job is running and the failure backoff has elapsed."""
@@ -247,30 +242,26 @@ class SnapshotService(Service):
         if meta is None:
             self._replica.send(SnapshotUnusable(message.index, message.term))
         elif not self.is_busy:
-            job_function = partial(check_snapshot, self.files, meta)
-            self._job_runner.start(VERIFY_PROCESS_NAME, job_function, partial(self._on_verification_done, meta), now)
-            self._job_runner.send_input(b"begin")
-            self.wake()
+            on_done = partial(self._on_verification_done, meta)
+            self._job = self._jobs.create(check_snapshot(self.files, meta), None, on_done, now)
+            self._jobs.enqueue(self._job, now)
 
-    def _on_chain_hash(self, message: Chain, now: int) -> None:  # noqa: ARG002
+    def _on_chain_hash(self, message: Chain, now: int) -> None:
         """Pass the chain hash to the snapshot job that is waiting for it."""
-        if message.index == self._snapshot_in_progress.index:
+        if self._job is not None and message.index == self._snapshot_in_progress.index:
             assert message.term == self._snapshot_in_progress.term, (
                 "an applied entry is committed, so its term cannot change"
             )
-            self._job_runner.send_input(message.chain)
+            self._jobs.enqueue(self._job, now, message.chain)
 
     # ---------------------------------------------------------------- scheduling
 
     def tick(self, now: int) -> None:
-        """Poll the background job, or start a snapshot if one is due."""
+        """Start a snapshot if one is due. The end of a job wakes this service."""
         self.wakeup_applied_bytes_threshold = NEVER
-        self._job_runner.tick(now)
         if not self.is_busy:
             self._start_if_due(now)
-        if self.is_busy:
-            self.wake(self._job_runner.poll_at)
-        else:
+        if not self.is_busy:
             self.wake(self._snapshot_due_at)
             if self._is_snapshot_needed:
                 self.wake(self._backoff_ends_at)
@@ -293,9 +284,8 @@ class SnapshotService(Service):
         self._snapshot_in_progress = _build_snapshot_done_message(
             SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
         )
-        self._job_runner.start(
-            SNAPSHOT_PROCESS_NAME, partial(write_snapshot, self.files, machine), self._on_snapshot_write_done, now
-        )
+        self._job = self._jobs.create(write_snapshot(self.files, index, term), machine, self._on_snapshot_done, now)
+        self._job_created_at = now
         self._replica.send(GetChain(index))
 
     def _set_backoff(self, duration_ms: int) -> None:
@@ -327,20 +317,16 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- results
 
-    def _on_snapshot_write_done(self, outcome: Outcome, now: int) -> None:
-        snapshot = self._snapshot_in_progress
+    def _on_snapshot_done(self, outcome: Outcome, now: int) -> None:
+        snapshot, self._job = self._snapshot_in_progress, None
+        self.wake()
         if isinstance(outcome, JobFailure):
-            try:
-                self.files.store.discard(snapshot.index, snapshot.term)
-            except DiskFailed as error:
-                # The next start removes it.
-                log.warning("failed to delete an incomplete snapshot: %s", error.message)
             if outcome is not ABANDONED:
                 self._failed_snapshot_count += 1
                 self._snapshot_due_at = self._failure_backoff_until = now + self._replica.config.snapshot_backoff_max_ms
                 log.warning("failed to take a snapshot at index %d: %s", snapshot.index, outcome.reason)
         else:
-            duration_ms = now - self._job_runner.started_at
+            duration_ms = now - self._job_created_at
             self._taken_snapshot_count += 1
             self._duration_histogram.observe(duration_ms * 1_000_000)
             self._set_backoff(duration_ms)
@@ -349,6 +335,8 @@ class SnapshotService(Service):
             self._replica.send(_build_snapshot_done_message(meta, snapshot.stamp_ms, snapshot.configuration))
 
     def _on_verification_done(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
+        self._job = None
+        self.wake()
         if outcome == b"":
             log.warning(
                 "the snapshot at index %d is intact, although it could not be sent or was rejected: check the disks of "
@@ -366,15 +354,12 @@ class SnapshotService(Service):
             self._replica.send(SnapshotUnusable(meta.index, meta.term))
             self._snapshot_due_at = max(now, self._failure_backoff_until)
 
-    def close(self) -> None:
-        self._job_runner.abandon(0)
-
     def report(self) -> KvStatus:
         newest = self.files.newest
         return {
             "snapshot_index": 0 if newest is None else newest.index,
             "snapshot_bytes": 0 if newest is None else newest.size,
-            "snapshot_pid": self._job_runner.pid,
+            "snapshot_pid": 0 if self._job is None else self._jobs.pid,
             "snapshots_taken": self._taken_snapshot_count,
             "snapshots_failed": self._failed_snapshot_count,
             "snapshot_seconds": self._duration_histogram.report(),

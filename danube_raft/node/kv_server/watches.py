@@ -141,6 +141,9 @@ class WatchService(Service):
         """Whether a watch may have events to send even though the revision has not changed."""
         self._next_progress_check_at = NEVER
 
+    def discarding_state(self) -> None:
+        self._watches.detach()
+
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)

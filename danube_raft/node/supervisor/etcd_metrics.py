@@ -72,15 +72,11 @@ def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric
         "Number of messages that could not be sent to peers.",
         send_failures,
     )
-    memory_by_process = values_by_label("process_resident_memory_bytes", "process")
-    # The forked snapshot and digest processes share most of their memory with the kv-server.
-    resident_bytes = sum(
-        process_bytes for process, process_bytes in memory_by_process.items() if process not in ("snapshot", "digest")
-    )
+    resident_bytes = sum(values_by_label("process_resident_memory_bytes", "process").values())
     yield _single_value_metric(
         "process_resident_memory_bytes",
         "gauge",
-        "Resident memory of the node's processes, excluding forked snapshot and digest jobs, in bytes.",
+        "Resident memory of the node's processes, in bytes.",
         resident_bytes,
     )
     if "requests" in native_metrics:

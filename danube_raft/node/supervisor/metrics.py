@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, Literal
+from typing import Any
 
 import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
@@ -84,12 +84,6 @@ GAUGES = {
     },
 }
 """For each process, the help text by metric name. The name is also the key in the process's report."""
-
-_PID_FIELD_BY_FORKED_JOB: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
-    "snapshot": "snapshot_pid",
-    "digest": "digest_pid",
-}
-"""The kv-server's forked processes, and the report field with each PID. They share most of the kv-server's memory."""
 
 COUNTERS = {
     CONSENSUS: {
@@ -255,15 +249,7 @@ class NodeCollector(Collector):
         process_views = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
         for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
             up_metric.add_metric([name], int(name in process_views and process_views[name].ready))
-        kv_report = process_views[KV].report if KV in process_views else {}
         pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in process_views.items()}}
-        pids.update(
-            {
-                name: kv_report[pid_field]
-                for name, pid_field in _PID_FIELD_BY_FORKED_JOB.items()
-                if kv_report.get(pid_field)
-            }
-        )
         for name, pid in pids.items():
             try:
                 process = psutil.Process(pid)

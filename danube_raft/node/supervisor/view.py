@@ -127,7 +127,7 @@ class NodeView:
         self.restarts += 1
 
     def record_report(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
-        """Store the newest status of a process, and the time if it shows that a forked job has failed."""
+        """Store the newest status of a process, and the time if it shows that a background job has failed."""
         if report.get("snapshots_failed", 0) > process.report.get("snapshots_failed", 0):
             self._last_job_failure_times = self._last_job_failure_times | {"snapshots_failed_at_ms": wall_ms}
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):

@@ -1,1 +1,1 @@
-"""Interfaces to the operating system: host facts, inherited state, signals, logging and forked jobs."""
+"""Interfaces to the operating system: host facts, inherited state, signals, logging and child processes."""

@@ -138,9 +138,3 @@ class SystemMemory:
         paths = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
         counts = (read_counters(path).get("oom_kill") for path in (*paths, self._proc_dir / "vmstat"))
         return next((count for count in counts if count is not None), 0)
-
-
-def prefer_as_oom_victim() -> None:
-    """Make the OOM killer choose this process first."""
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")

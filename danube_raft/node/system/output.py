@@ -48,7 +48,6 @@ class _DroppingWriter(io.RawIOBase):
     def __init__(self, fd: int, drop_counter_fd: int) -> None:
         self._fd = fd
         self._drop_counter_fd = drop_counter_fd
-        self._pid = os.getpid()
         self._is_pipe = stat.S_ISFIFO(os.fstat(fd).st_mode)
 
     def writable(self) -> bool:
@@ -58,9 +57,6 @@ class _DroppingWriter(io.RawIOBase):
         return self._fd
 
     def write(self, data: Any) -> int:
-        # A forked job has closed both descriptors, and their numbers may belong to a snapshot file.
-        if os.getpid() != self._pid:
-            return len(data)
         written_bytes = 0
         with suppress(OSError):
             if not self._is_pipe or self._has_capacity(len(data)):

@@ -18,12 +18,11 @@ _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _STAT_ARGUMENT_AREA_FIELDS = slice(45, 47)
 """`arg_start` and `arg_end` among the fields of /proc/self/stat that follow the process name."""
-# Looked up before any fork: a forked child must not wait for a lock of the dynamic linker.
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Have this process killed when its parent dies, or exit now if it already has. Safe to call in a forked child."""
+    """Have this process killed when its parent dies, or exit now if it already has."""
     if _prctl is not None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent_pid:

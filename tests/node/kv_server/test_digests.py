@@ -15,9 +15,10 @@ from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.digests import DIGEST_PROCESS_NAME, DigestService, hash_state
+from danube_raft.node.kv_server.digests import DigestService
+from danube_raft.node.kv_server.job_worker import JobFailure, Worker
+from danube_raft.node.kv_server.jobs import Job
 from danube_raft.node.kv_server.level_raiser import MAX_NEW_CLUSTER_AGE_MS
-from danube_raft.node.system.forked_job import JobFailure, SlicedJob
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK
@@ -128,12 +129,12 @@ def test_requests_during_a_hash_share_the_next_digest(tmp_path):
 
 @pytest.mark.slow
 def test_digest_request_is_rejected_while_obsolete_digest_runs(tmp_path):
-    class UnkillableJob(SlicedJob):
+    class StuckWorker(Worker):
         def poll(self):
             return None
 
     node = serving_node(tmp_path)
-    digest_service(node)._hash_job_runner._start_job = UnkillableJob
+    node.kv.jobs._create_job = partial(Job, start_worker=StuckWorker)
     node.commit(digest_entry(2))
     plant_snapshot(tmp_path, machine_after(members(1, 1, 2, 3), *puts(2, 9)))
     node.receive_from_consensus(local.SnapshotInstalled(9, 1))
@@ -163,26 +164,27 @@ def test_digest_outside_retention_window_is_logged_and_not_sent_to_peers(tmp_pat
 
 
 def test_failed_digest_job_is_logged_and_sends_no_digest_report(tmp_path, caplog):
-    class FailingJob(SlicedJob):
+    class FailingWorker(Worker):
         def poll(self):
-            return JobFailure("no process can be started")
+            return JobFailure("no thread can be started")
 
     node = serving_node(tmp_path)
-    digest_service(node)._hash_job_runner._start_job = FailingJob
+    node.kv.jobs._create_job = partial(Job, start_worker=FailingWorker)
     node.commit(digest_entry(2))
     node.advance(20)
     assert take_proposed_commands(node) == []
-    assert "failed to compute the digest at index 2: no process can be started" in caplog.text
+    assert "failed to compute the digest at index 2: no thread can be started" in caplog.text
     assert status(node)["digests_failed"] == 1
 
 
-def test_hash_job_fails_after_timeout(tmp_path):
-    class EndlessJob(SlicedJob):
-        def poll(self):
-            return self._outcome
+class EndlessJob(Job):
+    def step(self):
+        return False
 
+
+def test_hash_job_fails_after_timeout(tmp_path):
     node = serving_node(tmp_path, replace(CONFIG, snapshot_max_ms=5_000))
-    digest_service(node)._hash_job_runner._start_job = EndlessJob
+    node.kv.jobs._create_job = EndlessJob
     node.commit(digest_entry(2))
     node.advance(4_990)
     assert status(node)["digests_failed"] == 0
@@ -239,9 +241,7 @@ def test_only_new_cluster_requests_digest_immediately(tmp_path):
 def test_new_cluster_requests_no_digest_while_hashing(tmp_path):
     """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
     node = serving_node(tmp_path, replace(CONFIG, digest_ms=600_000))
-    digest_service(node)._hash_job_runner._start_job = partial(
-        SlicedJob, encode=lambda _: iter(lambda: b"endless", b""), poll_interval_ms=10
-    )
+    node.kv.jobs._create_job = EndlessJob
     node.receive_from_consensus(LEADER)
     assert take_proposed_commands(node) == [("digest",)]
     node.commit(batch(2, payload("digest"), (1, 1, 1)))
@@ -493,14 +493,3 @@ def test_digest_report_from_before_restart_does_not_mark_node_diverged(tmp_path)
     node.commit(
         report_entry(4, 1, DIVERGED_HASH, 2), report_entry(5, 2, MAJORITY_HASH, 2), report_entry(6, 3, MAJORITY_HASH, 2)
     )
-
-
-def test_incremental_hash_job_hashes_state_as_of_its_start():
-    machine = machine_after(*puts(1, 50))
-    job = SlicedJob(DIGEST_PROCESS_NAME, partial(hash_state, machine))
-    job.send_input(b"go")
-    for entry in puts(51, 60):
-        machine.apply(entry)
-    while (outcome := job.poll()) is None:
-        pass
-    assert outcome == state_hash(machine_after(*puts(1, 50)))

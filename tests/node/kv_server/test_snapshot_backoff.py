@@ -7,6 +7,7 @@ from payloads import payload
 from stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 from danube_raft.config import Config
+from danube_raft.node.kv_server.jobs import Job
 from danube_raft.node.kv_server.snapshot_scheduler import (
     BACKOFF_FACTOR,
     BACKOFF_MIN_MS,
@@ -24,9 +25,16 @@ FIRST_BACKOFF_MS = max(BACKOFF_FACTOR * ESTIMATED_BASE_DURATION_MS, BACKOFF_MIN_
 
 @pytest.fixture
 def node(tmp_path):
-    node = SteppedKv(tmp_path, CONFIG)
+    node = SteppedKv(tmp_path, CONFIG, create_job=InstantJob)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     return node
+
+
+class InstantJob(Job):
+    def step(self):
+        while super().step():
+            pass
+        return False
 
 
 def finish_snapshot(node, duration_ms):
@@ -112,7 +120,7 @@ def test_failed_snapshot_gets_maximum_backoff(node, is_under_load):
 
 @pytest.mark.parametrize("node_id", [1, 5, 9])
 def test_members_stagger_snapshots_evenly_within_one_backoff_period(tmp_path, node_id):
-    node = SteppedKv(tmp_path, CONFIG, node_id=node_id)
+    node = SteppedKv(tmp_path, CONFIG, node_id=node_id, create_job=InstantJob)
     node.receive_from_consensus(local.LoadSnapshot(0, 0))
     node.commit(members(1, *range(1, 10)), *puts(2, 20))
     node.advance(FIRST_BACKOFF_MS)

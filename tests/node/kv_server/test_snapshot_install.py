@@ -62,6 +62,16 @@ def test_install_frees_old_state_without_garbage_collection(tmp_path):
         assert old_users_ref() is None
 
 
+def test_old_state_is_freed_before_the_leaders_is_read(tmp_path, monkeypatch):
+    node = serving_follower(tmp_path)
+    machine = plant_leader_snapshot(tmp_path, *puts(1, 20))
+    old_history, read, old_sizes = node.machine.history, node.store.read, []
+    monkeypatch.setattr(node.store, "read", lambda meta: old_sizes.append(len(old_history.records)) or read(meta))
+    assert old_history.records
+    install(node, machine)
+    assert old_sizes == [0]
+
+
 def test_read_error_during_install_is_not_treated_as_corruption():
     """If the snapshot counted as corrupt, the node would request it from the leader again."""
     directory, machine = MemoryDirectory(), machine_after(*puts(1, 20))

@@ -23,7 +23,7 @@ from stepped_kv import (
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.system.forked_job import JobFailure
+from danube_raft.node.kv_server.job_worker import JobFailure
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.snapshot_file import MAGIC
 from danube_raft.storage.snapshot_store import SnapshotDir
@@ -352,6 +352,6 @@ def test_close_aborts_snapshot_in_progress(tmp_path):
     node.commit(*puts(1, 2))
     node.kv.snapshots.request_snapshot(node.now)
     node.tick()
-    job = node.kv.snapshots._job_runner._job
+    job = node.kv.snapshots._job
     node.kv.close()
-    assert isinstance(job.poll(), JobFailure)
+    assert isinstance(job.worker.poll(), JobFailure)

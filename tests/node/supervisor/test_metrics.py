@@ -206,18 +206,6 @@ def test_histogram_bucket_bounds_are_inclusive():
     assert report["sum_s"] == pytest.approx(2 * BUCKET_BOUNDS_S[0] + 2 * BUCKET_BOUNDS_S[-1] + 1, rel=1e-6)
 
 
-def test_forked_snapshot_process_has_its_own_memory_metric(monitored):
-    """The forked process shares most of that memory with the kv-server, and exits when the snapshot is done."""
-    resident = "process_resident_memory_bytes"
-    monitored.publish_reports()
-    before = {labels["process"] for name, labels, _ in monitored.labelled_samples() if name == resident}
-    monitored.processes[2].report["snapshot_pid"] = os.getpid()
-    processes_during_snapshot = {
-        labels["process"] for name, labels, _ in monitored.labelled_samples() if name == resident
-    }
-    assert processes_during_snapshot - before == {"snapshot"}
-
-
 def test_exported_buckets_are_cumulative(monitored):
     histogram = Histogram()
     for milliseconds in (0, 3, 3, 700, 60_000):

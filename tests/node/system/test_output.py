@@ -86,13 +86,3 @@ def test_failed_writes_are_counted_as_dropped(kind):
         program(source, pipe if kind == "closed pipe" else file) as process,
     ):
         assert process.wait(WAIT_S) == 0
-
-
-def test_forked_child_never_writes_to_the_inherited_descriptors():
-    source = (
-        "if not os.fork(): print('child', file=sys.stderr); os._exit(0)\nos.wait(); print('parent', file=sys.stderr)"
-    )
-    with program(source, subprocess.PIPE) as process:
-        lines = process.stderr.read().splitlines()
-    assert b"parent" in lines
-    assert b"child" not in lines
