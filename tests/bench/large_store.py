@@ -29,6 +29,7 @@ PREFIX = "/bench/"
 FOLDER_KEYS = 250
 BATCH_KEYS = 1_000
 DAY_MS = 86_400_000
+TIMEOUT_MS = int(WAIT_LIMIT_S * 1_000)
 POLL_INTERVAL_S = 0.1
 UNREACHABLE_S = 2.0
 """After this time, the leader has stopped sending entries to a paused follower."""
@@ -90,8 +91,7 @@ class LargeStore:
         self._stack = ExitStack()
         self._stack.callback(self._cluster.close)
         self._stores = {
-            node: self._stack.enter_context(node.store(timeout_ms=int(WAIT_LIMIT_S * 1e3)))
-            for node in self._cluster.nodes
+            node: self._stack.enter_context(node.store(timeout_ms=TIMEOUT_MS)) for node in self._cluster.nodes
         }
 
     def __enter__(self) -> Self:
@@ -107,7 +107,8 @@ class LargeStore:
 
     def status(self, node: ClusterNode | None = None) -> dict[str, Any]:
         """The status of a node, by default of the leader."""
-        return dict(self._stores[node or self.leader].status())
+        node = node or self.leader
+        return dict(self._stores[node].status(node.endpoint))
 
     def wait_until(self, condition: Callable[[], object], description: str) -> None:
         """Poll rarely, because the node's latency is being measured."""
@@ -187,7 +188,9 @@ class LargeStore:
 
     def snapshot(self) -> None:
         """Have the leader take a snapshot."""
-        self._run_job(self.store.snapshot_take, "snapshots_taken", "snapshots_failed")
+        # An older client may have discovered the other node, and send the request there.
+        with self.leader.store(timeout_ms=TIMEOUT_MS) as store:
+            self._run_job(store.snapshot_take, "snapshots_taken", "snapshots_failed")
 
     def digest(self) -> None:
         """Have the leader hash its state."""

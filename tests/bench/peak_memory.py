@@ -17,9 +17,17 @@ from pathlib import Path
 
 from real_cluster import ClusterNode, hold_for
 
-from danube_raft.errors import NoSpace
+from danube_raft.errors import NoSpace, Overloaded
 from tests.bench.guarantees import GuaranteeViolation
-from tests.bench.large_store import FOLDER_KEYS, PREFIX, SHAPES, LargeStore, Shape, cached_snapshot, folder_name
+from tests.bench.large_store import (
+    FOLDER_KEYS,
+    PREFIX,
+    SHAPES,
+    LargeStore,
+    Shape,
+    cached_snapshot,
+    folder_name,
+)
 from tests.bench.node_memory import MIB, PeakMemory, count_oom_kills, memory_cgroup, pss_mib
 from tests.bench.systems import Figures, Scale, Selection
 
@@ -33,6 +41,7 @@ SCATTER = 2_654_435_761
 """A prime, whose multiples visit all keys out of order."""
 LIMIT_BYTES, MIN_LIMIT_BYTES = 1_024 * MIB, 400 * MIB
 LIMITED_HISTORY_BYTES = 8 * MIB
+FILLER_BYTES = 20_000
 LOG_SETTINGS = {"snapshot_tail_entries": 0}
 HEADER = (
     f"{'':10}{'store':>7}{'before':>8}{'peak':>7}{'/steady':>9}{'rule':>6}{'stall ms':>10}{'took s':>8}{'writes':>8}"
@@ -147,8 +156,13 @@ def memory_limit(directory: Path, scale: Scale, selection: Selection) -> Iterato
 
 
 def _fill_and_run_events(nodes: LargeStore, shape: Shape, selection: Selection) -> Iterator[str]:
-    with suppress(NoSpace):
+    with suppress(NoSpace, Overloaded):
         nodes.put(itertools.count())
+    bulk_status = nodes.status()
+    # Near its limit, a node accepts only a few pending writes.
+    with suppress(NoSpace):
+        for number in itertools.count():
+            nodes.store.put(f"/filler/{number}", "v" * FILLER_BYTES)
     status = nodes.status()
     if status["memory_limit_source"] != "cgroup" or not status["low_memory"]:
         raise GuaranteeViolation(f"the node rejects growth, but not because of its cgroup: {status}")
@@ -157,9 +171,9 @@ def _fill_and_run_events(nodes: LargeStore, shape: Shape, selection: Selection) 
         f"rejects growth at {status['keys']:,} keys, {_describe_size(nodes)}"
     )
     # A full store rejects overwrites too, so make room for their history.
-    folder_count = status["keys"] // FOLDER_KEYS
+    folder_count = bulk_status["keys"] // FOLDER_KEYS
     room_bytes = 1.5 * LIMITED_HISTORY_BYTES
-    kept_folder_count = int(folder_count * (1 - room_bytes / status["state_bytes"]))
+    kept_folder_count = int(folder_count * (1 - room_bytes / bulk_status["state_bytes"]))
     for folder in range(kept_folder_count, folder_count + 1):
         nodes.store.delete_prefix(folder_name(folder))
     nodes.compact()
