@@ -281,6 +281,8 @@ def check_branch(arg_name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
     canonical_branch = _check_steps(arg_name, value, 0)
     branch = value if canonical_branch is None else canonical_branch
+    if not branch or (len(branch) == 1 and branch[0][STEP_NAME] != TXN):
+        return canonical_branch
     if count_branch_items(branch) > MAX_NESTED_TXN_STEPS:
         raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_TXN_STEPS} items, including nested ones")
     _collect_writes(arg_name, branch)
@@ -317,8 +319,8 @@ def _check_step(arg_name: str, step: Any, depth: int) -> Any:
             f"got {len(step_arguments)}"
         )
     canonical_arguments = [
-        validator(f"{step_argument_name} of {step_name} in {arg_name}", value)
-        for (step_argument_name, validator, _), value in zip(declaration.checks, step_arguments, strict=False)
+        None if value is default else validator(f"{step_argument_name} of {step_name} in {arg_name}", value)
+        for (step_argument_name, validator, default), value in zip(declaration.checks, step_arguments, strict=False)
     ]
     return arguments.replace_with_canonical_items(step, [None, *canonical_arguments])
 
