@@ -135,6 +135,11 @@ class ReservedKeys:
             history.put(None, next_version(None, new_key, value or b"", revision, 0, wall_ms))
 
 
+def may_be_reserved(key: bytes) -> bool:
+    """Whether a key can be reserved in any state, at any feature level."""
+    return key.startswith(_ENCODED_RESERVABLE_PREFIXES)
+
+
 def client_view(history: History, record: Record, pending_keys: Container[object] = ()) -> Record:
     """The record as clients see it: the mark of a counter has a JSON value.
 

@@ -19,6 +19,15 @@ FILTERS = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_c
 COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
+def guarded_write(key, mod_revision, operation, reads_on_failure=True):
+    """The transaction with which kube-apiserver creates, updates or deletes an object."""
+    return {
+        "compare": [{"key": key, "target": 2, "mod_revision": mod_revision}],
+        "success": [operation],
+        "failure": [{"request_range": {"key": key}}] * reads_on_failure,
+    }
+
+
 class RandomRequests(Random):
     """The caller keeps `revision` current, so that most revisions in requests exist."""
 
@@ -112,6 +121,29 @@ class RandomRequests(Random):
             "success": [self.operation(depth) for _ in range(self.randrange(4))],
             "failure": [self.operation(depth) for _ in range(self.randrange(3))],
         }
+
+    def kubernetes_txn(self, key, mod_revision):
+        """A guarded write of a key with this mod_revision. Some differ from kube-apiserver's in one detail."""
+        put = {"key": key, "value": self.value(), **self.optional_fields(0.2, lease=self.lease())}
+        operation = {"request_put": put} if self.random() < 0.8 else {"request_delete_range": {"key": key}}
+        expected = self.choice((mod_revision, mod_revision, mod_revision, 0, self.past_revision()))
+        request = guarded_write(key, expected, operation, self.random() < 0.7)
+        (compare,), reads = request["compare"], [each["request_range"] for each in request["failure"]]
+        details = [
+            (compare, "key", self.key()),
+            (compare, "range_end", self.choice(RANGE_ENDS)),
+            (compare, "target", self.randrange(5)),
+            (compare, "result", self.randrange(4)),
+            (put, "key", self.key()),
+            *[(put, flag, True) for flag in ("prev_kv", "ignore_value", "ignore_lease")],
+            *[(read, name, value) for read in reads for name, value in self.range().items()],
+            (request, "compare", [compare, self.compare()]),
+            *[(request, branch, [*request[branch], self.operation(1)]) for branch in ("success", "failure")],
+        ]
+        if self.random() < 0.5:
+            message, field, value = self.choice(details)
+            message[field] = value
+        return request
 
     def wide_txn(self):
         """etcd allows 128 operations on the way to each nested transaction."""

@@ -11,6 +11,7 @@ import pytest
 from real_node import START_S
 
 from tests.etcd.calls import call
+from tests.etcd.random_requests import guarded_write
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_auth import Session
 from tests.etcd.test_random_same_as_etcd import REQUESTS, SEED, new_node
@@ -67,6 +68,7 @@ class AuthRequests(random.Random):
                 ("KV/DeleteRange", delete),
                 ("KV/Range", read),
                 ("KV/Txn", {"compare": [self.keys()] * self.randrange(2), "success": [nested]}),
+                ("KV/Txn", guarded_write(put["key"], self.randrange(2), {"request_put": {"key": put["key"]}})),
                 ("Watch/Watch", {"create_request": read}),
                 ("Lease/LeaseKeepAlive", {"ID": self.choice([1, 2])}),
                 ("Lease/LeaseTimeToLive", {"ID": self.choice([1, 2]), "keys": self.random() < 0.5}),

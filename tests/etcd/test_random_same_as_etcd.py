@@ -13,10 +13,11 @@ from ports import free_ports
 from real_node import START_S, RealNode, until
 from seeds import series
 
+from danube_raft.wire.limits import MAX_REQUEST_BYTES
 from tests.etcd import differences
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import reported_leader
-from tests.etcd.random_requests import BULK_PREFIX, EXTREMES, LEASES, LONGEST_KEY, RandomRequests
+from tests.etcd.random_requests import BULK_PREFIX, EXTREMES, LEASES, LONGEST_KEY, RandomRequests, guarded_write
 from tests.etcd.real_etcd import RealEtcd
 
 SEEDS = series([1], long=10)
@@ -146,6 +147,35 @@ def test_random_requests_on_large_store_match_etcd(pair):
     requests = RandomRequests(SEED + 1)
     requests.keeps_bulk_keys = True
     pair.run(requests, REQUESTS // 5)
+
+
+def test_random_kubernetes_writes_match_etcd(pair):
+    requests = RandomRequests(SEED + 2)
+    for lease in LEASES[::2]:
+        pair.assert_succeeds("Lease/LeaseGrant", {"ID": lease, "TTL": 10_000})
+    for _ in range(REQUESTS // 3):
+        key = requests.key()
+        found = pair.assert_same("KV/Range", {"key": key})
+        mod_revision = int(found["kvs"][0]["mod_revision"]) if "kvs" in found else 0
+        requests.revision = int(found.get("header", {}).get("revision", requests.revision))
+        pair.assert_same("KV/Txn", requests.kubernetes_txn(key, mod_revision), requests.choice(TRANSPORTS))
+    pair.assert_succeeds("Watch/Watch", {"key": b"\0", "range_end": b"\0", "start_revision": 1, "prev_kv": True})
+    for lease in LEASES[::2]:
+        pair.assert_succeeds("Lease/LeaseTimeToLive", {"ID": lease, "keys": True})
+
+    def put(key, mod_revision, **fields):
+        return pair.assert_same("KV/Txn", guarded_write(key, mod_revision, {"request_put": {"key": key, **fields}}))
+
+    assert "responses" in put(b"/danube-raft/users/absent", 1)
+    assert put(b"large", 0, value=bytes(1_100_000))["succeeded"]
+    assert "responses" in put(b"large", 0)
+    assert "too large" in put(LONGEST_KEY, 0, value=bytes(MAX_REQUEST_BYTES - 2 * len(LONGEST_KEY)))["message"]
+    for address in pair.addresses:
+        call(address, "Maintenance/Alarm", {"action": 1, "memberID": 1, "alarm": 1})
+    assert "space exceeded" in put(b"new", 0)["message"]
+    # "Transactions in a full store": etcd rejects this one too.
+    failing = guarded_write(b"new", 1, {"request_put": {"key": b"new"}})
+    assert "responses" in call(pair.addresses[0], "KV/Txn", failing)
 
 
 @pytest.mark.parametrize("transport", ["gzip", "json"])
