@@ -15,6 +15,8 @@ Purged entries stay on disk until a level-0 compaction reaches the tombstone and
 completely. With these sizes, that happens after about 16 MiB of further writes, compared with hundreds of MiB with
 RocksDB's defaults. Because entries arrive in order, RocksDB moves most files to the next level without rewriting them.
 """
+BLOCK_CACHE_BYTES = 1 << 20
+"""Entries are read in order and rarely twice, at startup or for a follower that lags. The default is 32 MiB."""
 MAX_INFO_LOG_BYTES = 4 << 20
 MAX_INFO_LOG_FILES = 5
 """Size and count limits of RocksDB's diagnostic LOG files, which grow by about 1.4 MiB per GiB of entries."""
@@ -36,6 +38,9 @@ def log_options() -> rocksdict.Options:
     options.set_target_file_size_base(TARGET_SST_FILE_BYTES)
     options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_TRIGGER)
     options.set_max_bytes_for_level_base(MAX_LEVEL_1_BYTES)
+    table_options = rocksdict.BlockBasedOptions()
+    table_options.set_block_cache(rocksdict.Cache(BLOCK_CACHE_BYTES))
+    options.set_block_based_table_factory(table_options)
     options.set_max_background_jobs(2)
     # By default, opening starts 16 threads, whose stacks can exceed a resource limit on memory.
     options.set_max_file_opening_threads(2)
