@@ -101,14 +101,17 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call that uses gRPC's message framing."""
 
-    __slots__ = ("_buffer", "_decode_message", "_has_sent_headers", "exchange", "on_end", "on_message")
+    __slots__ = ("_buffer", "_decode_message", "_has_sent_headers", "_needed_bytes", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` parses the bytes of a message for `on_message`, and raises ValueError if they are malformed."""
         self.exchange = exchange
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
-        self._buffer = b""
+        self._buffer: bytes | bytearray = b""
+        """An incomplete message. It grows in place, because a copy for each frame would take quadratic time."""
+        self._needed_bytes = 0
+        """The size that `_buffer` must reach before it is parsed again."""
         self._decode_message = decode
         self._has_sent_headers = False
         exchange.on_data = self._receive
@@ -116,7 +119,12 @@ class GrpcCall:
 
     def _receive(self, data: bytes) -> None:
         exchange = self.exchange
-        data = self._buffer + data if self._buffer else data
+        if self._buffer:
+            self._buffer += data
+            if len(self._buffer) < self._needed_bytes:
+                self._enforce_buffer_limit()
+                return
+            data, self._needed_bytes = bytes(self._buffer), 0
         offset, total_bytes = 0, len(data)
         while (payload_offset := offset + _MESSAGE_PREFIX_BYTES) <= total_bytes and not (
             exchange.is_finished or exchange.is_working
@@ -127,6 +135,7 @@ class GrpcCall:
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_message)
                 return
             if payload_offset + payload_bytes > total_bytes:
+                self._needed_bytes = _MESSAGE_PREFIX_BYTES + payload_bytes
                 break
             offset = payload_offset + payload_bytes
             try:
@@ -143,8 +152,11 @@ class GrpcCall:
             self.on_message(message)
         if offset == total_bytes and not self._buffer:
             return
-        self._buffer = b"" if exchange.is_finished or exchange.is_working else data[offset:]
-        if not exchange.set_partial_bytes(len(self._buffer)) and self._buffer:
+        self._buffer = b"" if exchange.is_finished or exchange.is_working else bytearray(data[offset:])
+        self._enforce_buffer_limit()
+
+    def _enforce_buffer_limit(self) -> None:
+        if not self.exchange.set_partial_bytes(len(self._buffer)) and self._buffer:
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection")
 
     def _on_request_end(self) -> None:

@@ -188,8 +188,11 @@ class Http2(Streams):
         if flags & END_STREAM:
             stream.is_request_complete = True
             self._check_content_length(stream)
-        elif size:
-            self._send_window_update(size, stream_id)
+        else:
+            stream.bytes_since_window_update += size
+            if stream.bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
+                self._send_window_update(stream.bytes_since_window_update, stream_id)
+                stream.bytes_since_window_update = 0
         if data:
             stream.on_data(data)
         if flags & END_STREAM:

@@ -44,6 +44,7 @@ class Stream(Exchange):
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
+        "bytes_since_window_update",
         "is_closed",
         "is_request_complete",
         "received_bytes",
@@ -56,7 +57,7 @@ class Stream(Exchange):
         self.stream_id = stream_id
         self.window = connection.initial_window
         """The remaining send window of this stream."""
-        self.received_bytes = 0
+        self.received_bytes = self.bytes_since_window_update = 0
         self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
         self.is_closed = False
