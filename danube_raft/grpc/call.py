@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, Final, Protocol
 from urllib.parse import quote
@@ -84,6 +84,9 @@ class Rpc(Protocol):
 
     def open(self) -> None:
         """Send the response headers, which some clients wait for."""
+
+    def send_batch(self, messages: Sequence[bytes]) -> None:
+        """Send several small messages of a response stream, at a lower cost than with `send`."""
 
     def send(self, message: bytes) -> None:
         """Send one message of a response stream."""
@@ -167,6 +170,11 @@ class GrpcCall:
     def open(self) -> None:
         self._has_sent_headers = True
         self.exchange.send_headers(200, _RESPONSE_HEADERS)
+
+    def send_batch(self, messages: Sequence[bytes]) -> None:
+        if not self._has_sent_headers:
+            self.open()
+        self.exchange.write(b"".join([_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message for message in messages]))
 
     def send(self, message: bytes) -> None:
         if not self._has_sent_headers:

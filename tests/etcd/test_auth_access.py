@@ -18,7 +18,7 @@ from danube_raft.node.etcd.records import translate_error
 from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
 from tests.etcd.test_client_isolation import error_reply, send_replies
-from tests.etcd.test_port import FakeNodeCall, reply
+from tests.etcd.test_port import FakeNodeCall, next_iteration, reply
 
 ROOT = {"name": "root", "password": "very-secret"}
 KEY = {"key": "YQ=="}
@@ -176,5 +176,6 @@ async def test_permission_denied_watch_is_retried_after_read_barrier():
 async def test_permission_denied_keep_alive_is_retried_after_read_barrier():
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     call.send(ID=1)
+    await next_iteration()
     send_replies(call, INVALID_TOKEN_REPLY, reply(), reply((5_000,)))
     assert [each.TTL for each in call.take_responses()] == [5]

@@ -14,7 +14,7 @@ from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.watches import range_watch
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import post_json
-from tests.etcd.test_port import FakeNodeCall, call_with_watches, record, reply
+from tests.etcd.test_port import FakeNodeCall, call_with_watches, next_iteration, record, reply
 
 
 def error_reply(error):
@@ -84,6 +84,7 @@ async def test_too_many_pending_lease_keep_alives_fail_the_rpc(monkeypatch):
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     for _ in range(3):
         call.send(ID=1)
+        await next_iteration()
         send_replies(call, reply((5_000,)))
     assert len(call.take_responses()) == 3
     for lease_id in (1, 1, 2):
@@ -230,6 +231,7 @@ def test_election_leader_rpc_needs_only_one_read():
 async def test_request_for_missing_lease_needs_no_permission(method, lease_id):
     call = FakeNodeCall(f"/etcdserverpb.Lease/Lease{method}")
     call.send(ID=lease_id)
+    await next_iteration()
     if lease_id:
         send_replies(call, error_reply(LeaseNotFound))
     op, arguments, _ = call.link.requests[-1]

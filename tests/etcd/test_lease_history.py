@@ -12,11 +12,12 @@ from lease_history import LeaseHistory, LeaseRecord, Renewal, check_lease
 from real_cluster import RealCluster, hold_for
 from real_node import START_S, until
 
-from danube_raft.errors import NoLeader
+from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
+from danube_raft.node.etcd import lease as lease_service
 from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_client_isolation import error_reply
-from tests.etcd.test_port import FakeNodeCall, reply
+from tests.etcd.test_port import FakeNodeCall, next_iteration, reply
 
 LEASES_PER_NODE = 4
 TTL_S = 3
@@ -31,29 +32,67 @@ async def test_each_keep_alive_gets_the_result_of_a_later_renewal(seed, monkeypa
     """The node reports the step at which it received a renewal as the TTL."""
     monkeypatch.setattr(asyncio.get_running_loop(), "call_later", lambda _, *retry: retries.append(retry))
     rng, call = random.Random(seed), FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
-    steps_of_requests, renewals, retries, step = {1: [], 2: []}, [], [], 0
+    monkeypatch.setattr(lease_service, "MAX_LEASES_PER_COMMAND", 2)
+    requests, renewals, retries, step = [], [], [], 0
     while (step := step + 1) < 60 or renewals or retries:
         if step < 60 and rng.random() < 0.6:
-            lease_id = rng.choice((1, 2))
-            steps_of_requests[lease_id].append(step)
+            lease_id = rng.randint(1, 5)
+            requests.append((lease_id, step))
             call.send(ID=lease_id)
+            await next_iteration()
         elif retries and rng.random() < 0.5:
             function, *arguments = retries.pop()
             function(*arguments)
         elif renewals:
-            sent_step, on_reply = renewals.pop(rng.randrange(len(renewals)))
-            on_reply(error_reply(NoLeader) if rng.random() < 0.2 else reply((1_000 * sent_step,)))
-        renewals += [(step, on_reply) for op, _, on_reply in call.link.requests if op == "lease_keep_alive"]
+            sent_step, leases, on_reply = renewals.pop(rng.randrange(len(renewals)))
+            on_reply(error_reply(NoLeader) if rng.random() < 0.2 else reply((1_000 * sent_step,) * len(leases)))
+        renewals += [(step, op.leases, on_reply) for _, op, on_reply in call.link.requests]
         call.link.requests.clear()
-        assert len(renewals) + len(retries) <= len(steps_of_requests), "a lease has two renewals in flight"
+        in_flight = [lease_id for _, leases, _ in renewals for lease_id in leases]
+        assert len(in_flight) == len(set(in_flight)), "a lease has two renewals in flight"
         for response in call.take_responses():
-            assert steps_of_requests[response.ID].pop(0) <= response.TTL
-    assert steps_of_requests == {1: [], 2: []}
+            lease_id, requested_step = requests.pop(0)
+            assert lease_id == response.ID, "the responses are out of order"
+            assert requested_step <= response.TTL
+    assert not requests
+
+
+async def test_waiting_keep_alives_are_renewed_in_full_batches(monkeypatch):
+    monkeypatch.setattr(lease_service, "MAX_LEASES_PER_COMMAND", 3)
+    call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
+    call.send(ID=1)
+    await next_iteration()
+    for lease_id in (2, 0, -1, 2, 3, 1):
+        call.send(ID=lease_id)
+    call.link.requests.pop()[2](reply((5_000,)))
+    assert [op.leases for _, op, _ in call.link.requests] == [(2, 2**64 - 1), (3, 1)]
+    call.link.requests.pop()[2](reply((0, 5_000)))
+    call.link.requests.pop()[2](reply((6_000, 7_000)))
+    responses = [(response.ID, response.TTL) for response in call.take_responses()]
+    assert responses == [(1, 5), (2, 6), (0, 0), (-1, 7), (2, 6), (3, 0), (1, 5)]
+
+
+@pytest.mark.parametrize(("error", "status"), [(PermissionDenied, "7"), (ProtocolVersion, "14")])
+@pytest.mark.parametrize("rejected_id", [1, 5, 6, 7, 12])
+async def test_rejected_lease_ends_stream_after_all_earlier_responses(monkeypatch, error, status, rejected_id):
+    monkeypatch.setattr(lease_service, "MAX_LEASES_PER_COMMAND", 6)
+    call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
+    for lease_id in range(1, 13):
+        call.send(ID=lease_id)
+    await next_iteration()
+    assert len(call.link.requests) == 2
+    while call.link.requests:
+        name, op, on_reply = call.link.requests.pop()
+        leases = op.leases if name == "lease_keep_alive" else ()
+        on_reply(error_reply(error) if rejected_id in leases else reply((5_000,) * len(leases)))
+    assert [response.ID for response in call.take_responses()] == list(range(1, rejected_id))
+    assert call.client.response(call.stream_id)[2]["grpc-status"] == status
 
 
 async def test_half_closed_stream_ends_after_its_last_response():
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     call.send(ID=1)
+    await next_iteration()
     call.send(ID=1, end=True)
     for ttl_s, status in ((60, None), (0, "0")):
         call.link.requests[-1][2](reply((1_000 * ttl_s,)))

@@ -191,6 +191,13 @@ def record(key, revision, value=b""):
     return (key, value, revision, revision, 1, 0, 0)
 
 
+async def next_iteration():
+    """Let the port run the callbacks that it has scheduled for the end of this event-loop iteration."""
+    has_run = asyncio.Event()
+    asyncio.get_running_loop().call_soon(has_run.set)
+    await has_run.wait()
+
+
 class FakeNodeCall:
     """A gRPC call to a port whose node is simulated by the test."""
 

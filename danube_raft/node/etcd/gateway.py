@@ -10,7 +10,7 @@ import asyncio
 import json
 import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -185,6 +185,10 @@ class JsonCall:
         if self._method.is_server_streaming and not self._has_sent_headers:
             self._has_sent_headers = True
             self.exchange.send_headers(200, _JSON_HEADERS)
+
+    def send_batch(self, messages: Sequence[bytes]) -> None:
+        for message in messages:
+            self.send(message)
 
     def send(self, message: bytes) -> None:
         self.open()

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Generator
+from collections import deque
+from collections.abc import Generator, Mapping
 from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from danube_raft.errors import LeaseExists, LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
+from danube_raft.errors import (
+    LeaseExists,
+    LeaseNotFound,
+    NoLeader,
+    Overloaded,
+    PermissionDenied,
+    ProtocolVersion,
+    Timeout,
+    Uncertain,
+)
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
 from danube_raft.node.etcd import messages
@@ -27,7 +37,7 @@ from danube_raft.wire.lease_operations import (
     LeaseRow,
     LeaseTimeToLiveOp,
 )
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASES_PER_COMMAND
 
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
@@ -37,6 +47,8 @@ RETRY_DELAY_S: Final = 0.1
 LEADER_WAIT_TIMEOUT_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
 _TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
+_ERRORS_OF_ONE_LEASE: Final = (PermissionDenied.code, ProtocolVersion.code)
+"""The errors with which a single lease can fail the renewal of a whole batch."""
 MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
 MAX_PENDING_RENEWALS: Final = 100_000
@@ -120,10 +132,11 @@ def keep_alive(call: Rpc, client: Client) -> None:
 
 
 class KeepAlive:
-    """The renewals of one call.
+    """The renewals of one call. As in etcd, responses are in the order of the requests, and an error ends the call.
 
     A response is never older than its request, because the client counts the TTL from the moment it sent the request.
-    Each lease has one renewal in flight. Requests that arrive in the meantime wait, and share the next renewal.
+    The call therefore renews in *rounds*. Requests that arrive during a round wait, and together form the next round.
+    A round renews each of its leases once, with as few operations as possible.
 
     Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
     node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`.
@@ -132,78 +145,105 @@ class KeepAlive:
     def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
         self._client = client
-        self._waiting_count_by_lease: dict[int, int] = {}
-        """For each lease with a renewal in flight, the number of requests that arrived after that renewal was sent."""
-        self._pending_request_count = 0
-        """The total number of requests without a response."""
+        self._round_requests: deque[int] = deque()
+        """The lease of each request of the current round that has no response yet."""
+        self._waiting_requests: deque[int] = deque()
+        """The lease of each request that arrived after the current round had started."""
+        self._outcomes: dict[int, bytes | EtcdError] = {}
+        """By lease: the serialized response, or the final error, in the current round."""
         self._is_half_closed = False
 
     def on_request(self, request: Any) -> None:
         """Renew a lease."""
-        if self._pending_request_count >= MAX_PENDING_RENEWALS:
+        if len(self._round_requests) + len(self._waiting_requests) >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
-        self._pending_request_count += 1
-        lease = request.ID
-        if lease in self._waiting_count_by_lease:
-            self._waiting_count_by_lease[lease] += 1
-        else:
-            self._renew(lease, 1, monotonic())
+        if self._is_idle():
+            # The other requests of this event-loop iteration join the round.
+            asyncio.get_running_loop().call_soon(self._start_round)
+        self._waiting_requests.append(request.ID)
 
     def on_end(self) -> None:
         """Handle the end of the client's request stream."""
         self._is_half_closed = True
-        self._finish_if_done()
-
-    def _renew(self, lease: int, request_count: int, requested_at: float) -> None:
-        """Send a renewal for `request_count` requests, and for all requests that are waiting."""
-        request_count += self._waiting_count_by_lease.get(lease, 0)
-        self._waiting_count_by_lease[lease] = 0
-        if not self._call.exchange.is_finished:
-            self._client.run(
-                _try_renewal(lease, requested_at),
-                partial(self._respond, request_count),
-                partial(self._on_renewal_error, lease, request_count, requested_at),
-            )
-
-    def _respond(self, request_count: int, response: Any) -> None:
-        packed_response = response.SerializeToString()
-        self._pending_request_count -= request_count
-        for _ in range(request_count):
-            self._call.send(packed_response)
-        if waiting_count := self._waiting_count_by_lease.pop(response.ID):
-            self._renew(response.ID, waiting_count, monotonic())
-        self._finish_if_done()
-
-    def _finish_if_done(self) -> None:
-        if self._is_half_closed and not self._pending_request_count:
+        if self._is_idle():
             self._call.finish()
 
-    def _on_renewal_error(self, lease: int, request_count: int, requested_at: float, error: EtcdError) -> None:
+    def _is_idle(self) -> bool:
+        return not (self._round_requests or self._waiting_requests)
+
+    def _start_round(self) -> None:
+        self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
+        leases = list(dict.fromkeys(self._round_requests))
+        for offset in range(0, len(leases), MAX_LEASES_PER_COMMAND):
+            self._renew([leases[offset : offset + MAX_LEASES_PER_COMMAND]], monotonic())
+
+    def _renew(self, batches: list[list[int]], requested_at: float) -> None:
+        """Renew batches of leases one after the other, with one operation each, until the first final error."""
+        if batches and not self._call.exchange.is_finished:
+            self._client.run(
+                _try_renewal(batches[0], requested_at),
+                partial(self._on_renewal, batches, requested_at),
+                partial(self._on_renewal_error, batches, requested_at),
+            )
+
+    def _on_renewal(self, batches: list[list[int]], requested_at: float, responses: Mapping[int, bytes]) -> None:
+        self._respond(responses)
+        self._renew(batches[1:], requested_at)
+
+    def _on_renewal_error(self, batches: list[list[int]], requested_at: float, error: EtcdError) -> None:
+        leases = batches[0]
         if error.code in _TRANSIENT_ERRORS:
-            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, lease, request_count, requested_at)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, batches, requested_at)
+        elif error.code in _ERRORS_OF_ONE_LEASE and len(leases) > 1:
+            # The requests before the offending lease must still succeed.
+            middle = len(leases) // 2
+            self._renew([leases[:middle], leases[middle:], *batches[1:]], requested_at)
         else:
-            self._call.finish(status=error.status, text=error.text)
+            self._respond({leases[0]: error})
+
+    def _respond(self, outcomes: Mapping[int, bytes | EtcdError]) -> None:
+        """Record these outcomes, and respond to the requests that no longer wait for an earlier request."""
+        self._outcomes.update(outcomes)
+        requests, responses = self._round_requests, []
+        while requests and isinstance(outcome := self._outcomes.get(requests[0]), bytes):
+            requests.popleft()
+            responses.append(outcome)
+        if responses:
+            self._call.send_batch(responses)
+        if requests:
+            if isinstance(error := self._outcomes.get(requests[0]), EtcdError):
+                self._call.finish(status=error.status, text=error.text)
+            return
+        self._outcomes.clear()
+        if self._waiting_requests:
+            self._start_round()
+        elif self._is_half_closed:
+            self._call.finish()
 
 
-def _try_renewal(lease: int, requested_at: float) -> Procedure:
-    """One attempt at a renewal that the client requested at the time `requested_at`."""
-    response = messages.LeaseKeepAliveResponse(ID=lease)
-    if not lease:
-        return with_header(response, (yield _HEADER_ONLY_REQUEST))
-    renewal = LeaseKeepAliveOp(leases=(to_node_lease_id(lease),))
-    try:
-        reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS)
-    except EtcdError as error:
-        if (
-            error.code in _TRANSIENT_ERRORS
-            and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
-        ):
-            yield from _require_leader()
-        raise
-    (ttl_ms,) = renewal.read_result(reply[REPLY_RESULT:]).ttls_ms
-    response.TTL = ttl_ms // 1_000
-    return with_header(response, reply)
+def _try_renewal(leases: list[int], requested_at: float) -> Procedure:
+    """One attempt to renew leases as requested at the time `requested_at`. Returns the responses by lease."""
+    ttl_ms_by_lease: dict[int, int] = {}
+    if nonzero_leases := list(filter(None, leases)):
+        renewal = LeaseKeepAliveOp(leases=tuple(map(to_node_lease_id, nonzero_leases)))
+        try:
+            reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS)
+        except EtcdError as error:
+            if (
+                error.code in _TRANSIENT_ERRORS
+                and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
+            ):
+                yield from _require_leader()
+            raise
+        ttl_ms_by_lease = dict(zip(nonzero_leases, renewal.read_result(reply[REPLY_RESULT:]).ttls_ms, strict=True))
+    else:
+        reply = yield _HEADER_ONLY_REQUEST
+    response, response_by_lease = with_header(messages.LeaseKeepAliveResponse(), reply), {}
+    for lease in leases:
+        response.ID, response.TTL = lease, ttl_ms_by_lease.get(lease, 0) // 1_000
+        response_by_lease[lease] = response.SerializeToString()
+    return response_by_lease
 
 
 def _require_leader() -> Generator[NodeRequest, WireReply, None]:

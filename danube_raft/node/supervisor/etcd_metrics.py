@@ -1,7 +1,7 @@
 """Exports metrics under etcd's names, so that etcd's standard dashboard and alerts work unmodified.
 
 Each metric is derived from a native metric. The `grpc_server_*` metrics cover all clients, including those that do not
-use gRPC. Lease renewals are counted as unary requests, so the lease stream counters are always zero.
+use gRPC. A batch of lease renewals counts as one unary request, so the lease stream counters are always zero.
 """
 
 from __future__ import annotations
