@@ -232,8 +232,8 @@ class Config:
         doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
             "`--watch-progress-notify-interval`.")
     etcd_batch_max_ms: int = setting(ETCD, 100, low=0, high=500,
-        doc="Maximum time for which etcd writes are delayed to form larger batches while the CPUs are overloaded. 0 "
-            "disables the delay.")
+        doc="Maximum time for which etcd writes and linearizable reads are delayed to form larger batches while the "
+            "CPUs are overloaded. 0 disables the delay.")
     health_listen: str = setting(MONITORING, "127.0.0.1:7850",
         doc="Address of the HTTP endpoints `/health`, `/ready` and `/metrics`. If empty, the endpoints are disabled.")
     health_open: bool = setting(MONITORING, False,

@@ -12,7 +12,8 @@ from danube_raft.node.etcd import batch_window, node_link
 from danube_raft.node.etcd.batch_window import BatchWindow
 from danube_raft.node.system import host
 from danube_raft.wire import codec
-from danube_raft.wire.client import OP, REQUEST_ID, VERSION
+from danube_raft.wire.client import LINEARIZABLE, OP, REQUEST_ID, STALE, VERSION
+from tests.etcd.test_port import next_iteration
 
 
 def contended_cpu_times(percent):
@@ -20,10 +21,10 @@ def contended_cpu_times(percent):
     return zip(itertools.count(0, 100 - percent), itertools.count(0, percent)).__next__
 
 
-def window_with_latencies(max_s, percent, base_s, typical_s):
-    window = BatchWindow(max_s, contended_cpu_times(percent))
+def window_with_latencies(max_s, percent, base_s, typical_s, fraction=batch_window.SLOW_NETWORK_WRITE_WAIT_FRACTION):
+    window = BatchWindow(max_s, fraction, contended_cpu_times(percent))
     for latency_s in (base_s, typical_s):
-        window.record_write_latency(latency_s, 1)
+        window.record_latency(latency_s, 1)
     return window
 
 
@@ -66,14 +67,14 @@ def test_batch_does_not_wait_on_slow_network_with_idle_cpus():
 )
 def test_base_latency_rises_only_with_new_term_or_lone_write(term, was_alone, wait_s):
     window = window_after_batch(90, 300, typical_s=0.06)
-    window.record_write_latency(0.06, term, was_alone)
+    window.record_latency(0.06, term, was_alone)
     window.record_in_flight(300)
     window.record_batch(300, 3_600.0)
     assert window.closes_at - 3_600.0 == pytest.approx(wait_s)
 
 
 def test_missing_cpu_statistics_mean_no_contention():
-    window = BatchWindow(0.1, lambda: (0, 0))
+    window = BatchWindow(0.1, 0.5, lambda: (0, 0))
     window.record_in_flight(30)
     window.record_batch(30, 5.0)
     assert window.target_size == 0
@@ -89,6 +90,7 @@ class FakeKvServer:
     """The other end of a link on an overloaded host."""
 
     status = 0
+    consistency = LINEARIZABLE
 
     def __enter__(self):
         self._context = zmq.asyncio.Context()
@@ -114,17 +116,18 @@ class FakeKvServer:
     async def request(self, *ops):
         """Send each request in its own event-loop iteration."""
         for op in ops:
-            self.link.request(b"", op, (), self._responses.put_nowait)
-            next_iteration = asyncio.Event()
-            asyncio.get_running_loop().call_soon(next_iteration.set)
-            await next_iteration.wait()
+            self._send(op)
+            await next_iteration()
+
+    def _send(self, op):
+        self.link.request(b"", op, (), self._responses.put_nowait, self.consistency if op == "get" else None)
 
     async def receive_batch(self):
-        """The operations of the next batch. Only puts receive a response."""
+        """The operations of the next batch. Only puts and gets receive a response."""
         identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
         requests = list(codec.unpack_stream(body))
         for request in requests:
-            if request[OP] == "put":
+            if request[OP] in ("put", "get"):
                 reply = codec.pack((VERSION, request[REQUEST_ID], self.status, 1, 1, 1, 1))
                 await self._socket.send_multipart([identity, reply])
                 await asyncio.wait_for(self._responses.get(), 10)
@@ -133,7 +136,7 @@ class FakeKvServer:
     async def send_together(self, *ops):
         """Send these requests together, so that the link counts that many clients."""
         for op in ops:
-            self.link.request(b"", op, (), self._responses.put_nowait)
+            self._send(op)
         assert await self.receive_batch() == list(ops)
 
 
@@ -145,11 +148,38 @@ def node(monkeypatch):
     return FakeKvServer()
 
 
-async def test_batch_is_flushed_once_most_clients_have_queued_a_request(node):
+@pytest.mark.parametrize("op", ["put", "get"])
+async def test_batch_is_flushed_once_most_clients_have_queued_a_request(node, op):
     with node:
-        await node.send_together(*["put"] * 10)
-        await node.request(*["put"] * 6)
-        assert await node.receive_batch() == ["put"] * 6
+        await node.send_together(*[op] * 10)
+        await node.request(*[op] * 6)
+        assert await node.receive_batch() == [op] * 6
+
+
+@pytest.mark.parametrize(
+    ("clients", "consistency", "base_s"),
+    [(1, LINEARIZABLE, 0), (10, STALE, 0), (10, LINEARIZABLE, 0.06)],
+    ids=["single reader", "serializable", "slow network"],
+)
+async def test_read_is_not_held(node, monkeypatch, clients, consistency, base_s):
+    def create_window(_, fraction, __):
+        window = window_with_latencies(1_000, 80, base_s, 1e9, fraction)
+        window.record_latency = lambda *_: None
+        return window
+
+    monkeypatch.setattr(node_link, "BatchWindow", create_window)
+    node.consistency = consistency
+    with node:
+        await node.send_together(*["get"] * clients)
+        await node.request("get", "get")
+        assert await node.receive_batch() == ["get"]
+
+
+async def test_write_overtakes_held_reads(node):
+    with node:
+        await node.send_together(*["get"] * 10)
+        await node.request("get", "put")
+        assert await node.receive_batch() == ["put"]
 
 
 async def test_read_overtakes_held_writes_and_leaves_their_window_open(node):
@@ -161,15 +191,16 @@ async def test_read_overtakes_held_writes_and_leaves_their_window_open(node):
         assert await node.receive_batch() == ["put"] * 6
 
 
-async def test_abandoned_held_write_is_never_sent(node):
+@pytest.mark.parametrize(("op", "abandoned_op"), [("put", "delete"), ("get", "range")])
+async def test_abandoned_held_request_is_never_sent(node, op, abandoned_op):
     with node:
-        await node.send_together(*["put"] * 10)
+        await node.send_together(*[op] * 10)
         replies = []
-        node.link.abandon(node.link.request(b"", "delete", (), replies.append))
-        await node.request(*["put"] * 6)
-        assert await node.receive_batch() == ["put"] * 6
+        node.link.abandon(node.link.request(b"", abandoned_op, (), replies.append, LINEARIZABLE))
+        await node.request(*[op] * 6)
+        assert await node.receive_batch() == [op] * 6
         assert (replies, node.link._queued_bytes) == ([node_link.CONNECTION_LOST_REPLY], 0)
-        assert not node.link._pending_write_ids
+        assert not any(lane.pending_ids for lane in node.link._lanes)
 
 
 async def test_held_write_fails_with_the_connection_and_is_never_sent(node):
@@ -187,7 +218,7 @@ async def test_held_write_fails_with_the_connection_and_is_never_sent(node):
 async def test_one_successful_write_of_a_batch_is_timed(node, monkeypatch, status, sample_count):
     samples = []
     with node:
-        monkeypatch.setattr(BatchWindow, "record_write_latency", lambda _, latency_s, *__: samples.append(latency_s))
+        monkeypatch.setattr(BatchWindow, "record_latency", lambda _, latency_s, *__: samples.append(latency_s))
         node.status = status
         await node.send_together(*["put"] * 10)
     assert len(samples) == sample_count
@@ -195,7 +226,7 @@ async def test_one_successful_write_of_a_batch_is_timed(node, monkeypatch, statu
 
 async def test_pending_reads_and_polls_do_not_delay_writes(node):
     with node:
-        await node.send_together("leadership_poll", *["watch_poll", "get"] * 10)
+        await node.send_together("leadership_poll", *["watch_poll", "range"] * 10)
         await node.request("put")
         assert await node.receive_batch() == ["put"]
 

@@ -19,7 +19,7 @@
     front.py      routes requests, and tracks whether there is a leader
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
-    node_link.py, batch_window.py     the connection to the kv-server, and how long it holds writes to batch them
+    node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor

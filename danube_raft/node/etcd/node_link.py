@@ -1,8 +1,10 @@
 """The etcd process's connection to the kv-server of its node.
 
 It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
-logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, writes may be held until
-more arrive (`batch_window.py`). Other requests overtake them, which is safe because a held write has no response yet.
+logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, writes and linearizable
+reads may be held until more arrive (`batch_window.py`). Other requests overtake them, which is safe because a held
+request has no response yet.
+
 Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the node does not respond.
 A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it can restart.
 
@@ -30,12 +32,17 @@ from zmq.utils.monitor import recv_monitor_message
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.etcd.batch_window import BatchWindow
+from danube_raft.node.etcd.batch_window import (
+    SLOW_NETWORK_READ_WAIT_FRACTION,
+    SLOW_NETWORK_WRITE_WAIT_FRACTION,
+    BatchWindow,
+)
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
+    LINEARIZABLE,
     REPLY_REQUEST_ID,
     REPLY_RESULT,
     REPLY_STATUS,
@@ -156,6 +163,21 @@ def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireRepl
         unpacker.read_bytes(end_offset - unpacker.tell())
 
 
+class _Lane:
+    """The requests that share a batch window: either the writes or the linearizable reads."""
+
+    def __init__(self, window: BatchWindow) -> None:
+        self.window = window
+        self.held: dict[int, tuple[bytes, bytes]] = {}
+        """By ID: the user and the packed request of each request in the window. They count as queued bytes."""
+        self.pending_ids: set[int] = set()
+        """The requests without a response, whether they were sent or not."""
+        self.is_timing = False
+        """Whether the latency of a pending request is being measured for the window."""
+        self.timer: asyncio.Handle | None = None
+        """Sends the held requests when the window closes."""
+
+
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
@@ -181,14 +203,10 @@ class NodeLink:
         self._queued_bytes = 0
         self._is_send_blocked = False
         """Whether the socket has not taken all of the last batch."""
-        self._batch_window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
-        self._held_writes: dict[int, tuple[bytes, bytes]] = {}
-        """By id: the user and the packed request of each write in the batch window. They count as queued bytes."""
-        self._pending_write_ids: set[int] = set()
-        self._is_timing_write = False
-        """Whether the latency of a pending write is being measured for the batch window."""
-        self._window_timer: asyncio.Handle | None = None
-        """Sends the held writes when the batch window closes."""
+        max_wait_s = config.etcd_batch_max_ms / 1_000
+        self._writes = _Lane(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
+        self._reads = _Lane(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
+        self._lanes = self._writes, self._reads
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
         self._pack = codec.packer()
@@ -220,51 +238,50 @@ class NodeLink:
             user,
         )
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
-        if op in _WRITE_OPERATIONS:
-            self._pending_write_ids.add(request_id)
-            self._held_writes[request_id] = user, packed
-            if len(self._held_writes) < self._batch_window.target_size:
-                if self._window_timer is None:
-                    wait_s = self._batch_window.closes_at - monotonic()
-                    self._window_timer = self._loop.call_later(wait_s, self._close_window)
-                return request_id
-        else:
-            # A read needs no log entry, so it gains little from a larger batch.
+        lane = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
+        if lane is None:
             self._send_queues[user][request_id] = packed
+        else:
+            lane.pending_ids.add(request_id)
+            lane.held[request_id] = user, packed
+            if len(lane.held) < lane.window.target_size:
+                if lane.timer is None:
+                    lane.timer = self._loop.call_later(lane.window.closes_at - monotonic(), self._close_window, lane)
+                return request_id
         if not self._is_send_scheduled:
             self._send_soon()
         return request_id
 
-    def _close_window(self) -> None:
-        self._release_writes()
+    def _close_window(self, lane: _Lane) -> None:
+        self._release(lane)
         self._send_batch()
 
-    def _release_writes(self) -> None:
-        """Add the held writes to the next batch, and open the next window."""
-        if self._window_timer is not None:
-            self._window_timer.cancel()
-        writes, self._held_writes, self._window_timer = self._held_writes, {}, None
-        self._batch_window.record_in_flight(len(self._pending_write_ids))
-        self._batch_window.record_batch(len(writes), monotonic())
-        for request_id, (user, packed) in writes.items():
+    def _release(self, lane: _Lane) -> None:
+        """Add the held requests of a lane to the next batch, and open its next window."""
+        if lane.timer is not None:
+            lane.timer.cancel()
+        requests, lane.held, lane.timer = lane.held, {}, None
+        lane.window.record_in_flight(len(lane.pending_ids))
+        lane.window.record_batch(len(requests), monotonic())
+        for request_id, (user, packed) in requests.items():
             self._send_queues[user][request_id] = packed
-            if not self._is_timing_write:
-                self._time_write(request_id)
+            if not lane.is_timing:
+                self._time_request(lane, request_id)
 
-    def _time_write(self, request_id: int) -> None:
-        """Report the latency of a write that is sent now to the batch window, if the write succeeds."""
+    def _time_request(self, lane: _Lane, request_id: int) -> None:
+        """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
         callback, reply_deadline, user = self._pending_requests[request_id]
         sent_at = monotonic()
-        is_alone = len(self._pending_write_ids) == 1
+        is_alone = len(lane.pending_ids) == 1
 
         def on_reply(reply: WireReply) -> None:
-            self._is_timing_write = False
+            lane.is_timing = False
             if reply[REPLY_STATUS] == STATUS_OK:
-                was_alone = is_alone and not self._pending_write_ids
-                self._batch_window.record_write_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
+                was_alone = is_alone and not lane.pending_ids
+                lane.window.record_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
             callback(reply)
 
-        self._is_timing_write = True
+        lane.is_timing = True
         self._pending_requests[request_id] = on_reply, reply_deadline, user
 
     def abandon(self, request_id: int) -> None:
@@ -272,15 +289,17 @@ class NodeLink:
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
             callback, _, user = pending
-            self._pending_write_ids.discard(request_id)
+            for lane in self._lanes:
+                lane.pending_ids.discard(request_id)
             self._dequeue(user, request_id)
             _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
-        if request_id in self._held_writes:
-            _, packed = self._held_writes.pop(request_id)
-            self._queued_bytes -= len(packed) + REQUEST_OVERHEAD_BYTES
+        for lane in self._lanes:
+            if request_id in lane.held:
+                _, packed = lane.held.pop(request_id)
+                self._queued_bytes -= len(packed) + REQUEST_OVERHEAD_BYTES
         queue = self._send_queues.get(user)
         if queue is not None and request_id in queue:
             self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
@@ -382,15 +401,17 @@ class NodeLink:
         if self._socket.closed:
             return
         self._is_send_scheduled = False
-        if self._held_writes and len(self._held_writes) >= self._batch_window.target_size:
-            self._release_writes()
+        for lane in self._lanes:
+            if lane.held and len(lane.held) >= lane.window.target_size:
+                self._release(lane)
         if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
             self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
     def _receive(self) -> None:
-        self._batch_window.record_in_flight(len(self._pending_write_ids))
+        for lane in self._lanes:
+            lane.window.record_in_flight(len(lane.pending_ids))
         while zmq.zmq_poll(self._poll_items, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
@@ -454,7 +475,8 @@ class NodeLink:
             ]
             if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
                 primary_link.revision = revision
-            self._pending_write_ids.discard(request_id)
+            self._writes.pending_ids.discard(request_id)
+            self._reads.pending_ids.discard(request_id)
             pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
                 _invoke_reply_callback(pending[_CALLBACK_TUPLE_INDEX], reply)
@@ -479,8 +501,9 @@ class NodeLink:
         pending_requests, self._pending_requests = self._pending_requests, {}
         watches, self._watches = self._watches, {}
         self._send_queues.clear()
-        self._held_writes.clear()
-        self._pending_write_ids.clear()
+        for lane in self._lanes:
+            lane.held.clear()
+            lane.pending_ids.clear()
         self._queued_bytes = 0
         for callback, _, _ in pending_requests.values():
             _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
