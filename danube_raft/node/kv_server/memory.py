@@ -24,6 +24,8 @@ MIN_SHRINK_BYTES_FOR_RELEASE = 8 * MIB
 """Memory is released only after the state has shrunk by at least this much."""
 MAX_REALLOCATED_STATE_BYTES = 16 * MIB
 """A larger state keeps its hash tables and sessions, because the node serves no requests while it copies them."""
+MAX_REALLOCATED_SESSION_BYTES = 2 * MIB
+"""Sessions have a lower limit, because copying a session takes 20 times as long as copying a key's slot."""
 
 
 class ShrinkDetector:
@@ -64,5 +66,6 @@ class MemoryRelease:
         self._peak_bytes = 0
         if machine.state_bytes <= MAX_REALLOCATED_STATE_BYTES:
             machine.history.shrink_hash_tables()
-            machine.sessions.reallocate()
+            if machine.sessions.cached_bytes <= MAX_REALLOCATED_SESSION_BYTES:
+                machine.sessions.reallocate()
         trim_heap()
