@@ -44,9 +44,11 @@ MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
 RESPONSE_CHUNK_BYTES: Final = 32 << 10
 """As in etcd."""
+MAX_BATCH_BYTES: Final = 8 * RESPONSE_CHUNK_BYTES
+"""How much is read from the child and sent before waiting for the client."""
 POLL_INTERVAL_S: Final = 0.05
 STALLED_CLIENT_TIMEOUT_S: Final = 60
-"""How long a client may leave a response unread."""
+"""How long a client may leave a batch of responses unread."""
 FAILOVER_WAIT_FACTOR: Final = 1.5
 """How long a call waits for a leader, in units of `election_max_ms`."""
 
@@ -144,7 +146,7 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
     command = child_command("danube_raft.node.etcd.snapshot_export", str(file), str(os.getpid()))
     pipe = asyncio.subprocess.PIPE
     exporter = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
     )
     assert exporter.stdout is not None
     try:
@@ -167,14 +169,16 @@ async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> 
     call.exchange.on_sent = chunk_sent_event.set
     remaining_bytes = int.from_bytes(await exporter_output.readexactly(8))
     while remaining_bytes:
-        blob = await exporter_output.readexactly(min(remaining_bytes, RESPONSE_CHUNK_BYTES))
-        remaining_bytes -= len(blob)
-        chunk_sent_event.clear()
-        call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())
+        batch = await exporter_output.readexactly(min(remaining_bytes, MAX_BATCH_BYTES))
+        for offset in range(0, len(batch), RESPONSE_CHUNK_BYTES):
+            blob = batch[offset : offset + RESPONSE_CHUNK_BYTES]
+            remaining_bytes -= len(blob)
+            chunk_sent_event.clear()
+            call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())
         try:
             async with asyncio.timeout(STALLED_CLIENT_TIMEOUT_S):
                 await chunk_sent_event.wait()
         except TimeoutError:
             raise server_error(
-                Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_CLIENT_TIMEOUT_S} s"
+                Status.DEADLINE_EXCEEDED, f"the client did not read its responses for {STALLED_CLIENT_TIMEOUT_S} s"
             ) from None

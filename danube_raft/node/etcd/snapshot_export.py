@@ -9,9 +9,10 @@ It has a lower CPU priority than the node, and is the OOM killer's first choice 
 
 from __future__ import annotations
 
+import fcntl
 import os
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from danube_raft.errors import DanubeRaftError
@@ -21,7 +22,8 @@ from danube_raft.node.system.child_process import prepare_child
 from danube_raft.storage import snapshot_file
 
 NICENESS = 10
-OUTPUT_BUFFER_BYTES = 1 << 16
+OUTPUT_BUFFER_BYTES = 1 << 18
+"""Also the size of the pipe, so that the two processes rarely wake each other."""
 
 
 def export(path: Path) -> None:
@@ -39,6 +41,8 @@ def export(path: Path) -> None:
 if __name__ == "__main__":
     prepare_child("etcd-snapshot", int(sys.argv[2]), is_expendable=True)
     os.nice(NICENESS)
+    with suppress(OSError):
+        fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, OUTPUT_BUFFER_BYTES)
     try:
         export(Path(sys.argv[1]))
     except DanubeRaftError as error:
