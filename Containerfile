@@ -42,7 +42,6 @@ node = http.client.HTTPConnection('127.0.0.1', 7850); \
 node.request('GET', '/ready'); \
 sys.exit(node.getresponse().status != 200)"]
 
-# No init process is needed: as PID 1, the node handles signals and reaps its children. If the kv-server is killed
-# during a snapshot, one harmless zombie process remains until the node exits.
+# No init process is needed: as PID 1, the node handles signals and reaps its children.
 ENTRYPOINT ["danube-raft"]
 CMD ["node", "start", "--config", "/etc/danube-raft.yaml"]

@@ -94,16 +94,6 @@ def _rss_mib(process: psutil.Process | None) -> float:
         return 0.0
 
 
-def _snapshot_process_rss_mib(node: RealNode) -> float:
-    """Return the memory of the process that writes a snapshot, which is a child of the kv-server."""
-    server = node.child("kv-server")
-    try:
-        children = [] if server is None else server.children()
-    except psutil.NoSuchProcess:
-        return 0.0
-    return sum(_rss_mib(child) for child in children)
-
-
 def _generate_puts(key_count: int, value_bytes: int, prefix: str = "/topics/default/t") -> Iterator[tuple[str, bytes]]:
     value = b"v" * value_bytes
     return ((f"{prefix}{number}", value) for number in range(key_count))
@@ -157,7 +147,7 @@ def _measure_snapshot(node: RealNode, key_count: int) -> Iterator[Measurement]:
     baseline_until = time.monotonic() + BASELINE_S
     with (
         closing(PipelinedWriter(node.endpoint)) as pipe,
-        PeakSampler(lambda: _snapshot_process_rss_mib(node)) as snapshot_memory,
+        PeakSampler(lambda: _rss_mib(node.child("kv-server"))) as server_memory,
     ):
         pipe.pace(puts, 5_000, lambda: time.monotonic() > baseline_until)
         baseline_latencies = sorted(pipe.latencies)
@@ -174,7 +164,7 @@ def _measure_snapshot(node: RealNode, key_count: int) -> Iterator[Measurement]:
     yield Measurement("snapshot duration", duration_s, "s")
     yield Measurement("maximum write latency during the snapshot", latencies[-1] * 1e3, "ms", 300)
     yield Measurement("p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms")
-    yield Measurement("memory of the snapshot process", snapshot_memory.value, "MiB")
+    yield Measurement("kv-server's peak memory during the snapshot", server_memory.value, "MiB")
     yield Measurement("snapshot size", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
 
 

@@ -212,7 +212,7 @@ def _resources(cluster):
 
 
 def _processes(cluster):
-    """The supervisors and their children, without the short-lived forks that write snapshots."""
+    """The supervisors and their children."""
     return [process for node in cluster.nodes for process in (node.processes()[0], *node.processes()[0].children())]
 
 

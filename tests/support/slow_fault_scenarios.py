@@ -27,7 +27,6 @@ MARGIN_S = 15.0
 """Within this margin of `DISK_STABLE_S`, it is unpredictable whether a node may restart."""
 FREQUENT_SNAPSHOTS = (("snapshot_log_bytes", 20_000), ("snapshot_backoff_max_ms", 1_000))
 SNAPSHOT_WAIT_S = 60
-"""The snapshot process runs at a low priority (nice 10)."""
 
 
 def pause_process(choose_node, role):
