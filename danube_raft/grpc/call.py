@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from danube_raft.grpc.exchange import Exchange, ignore
-from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
+from danube_raft.grpc.limits import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from danube_raft.grpc.streams import Stream, encode_header_block
 
 _MESSAGE_PREFIX_STRUCT: Final = struct.Struct(">BI")
@@ -174,7 +174,10 @@ class GrpcCall:
     def send_batch(self, messages: Sequence[bytes]) -> None:
         if not self._has_sent_headers:
             self.open()
-        self.exchange.write(b"".join([_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message for message in messages]))
+        data = b"".join([_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message for message in messages])
+        # Above `MAX_UNSENT_BYTES`, a write of more than one frame would reset the stream.
+        for offset in range(0, len(data), MAX_FRAME_BYTES):
+            self.exchange.write(data[offset : offset + MAX_FRAME_BYTES])
 
     def send(self, message: bytes) -> None:
         if not self._has_sent_headers:

@@ -10,6 +10,7 @@ from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
 
 from danube_raft.grpc import limits
+from danube_raft.grpc.call import GrpcCall
 from danube_raft.grpc.frames import ACK, END_HEADERS, PREFACE, ConnectionFault, ErrorCode, FrameType, pack_frame
 from danube_raft.grpc.http2 import Http2
 
@@ -268,6 +269,19 @@ def test_stream_writing_above_unsent_bytes_limit_is_reset(monkeypatch):
         exchange.finish()
     client.step()
     assert (client.resets(), client.server.unsent_bytes) == ({second: ErrorCode.INTERNAL_ERROR}, 200_010 - 65_535)
+
+
+def test_batch_of_small_messages_is_sent_above_unsent_bytes_limit(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES", 100_000)
+    client = Client()
+    client.h2.increment_flow_control_window(100_000)
+    client.request()
+    client.request(end=False)
+    large_range, keep_alive = (GrpcCall(exchange, bytes) for exchange in client.exchanges)
+    large_range.finish(bytes(200_000))
+    keep_alive.send_batch([bytes(40)] * 1_000)
+    client.step()
+    assert (client.resets(), client.server.unsent_bytes) == ({}, 200_005 - 65_535)
 
 
 def cancelled_call_frames(count, first=1):
