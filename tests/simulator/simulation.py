@@ -141,6 +141,8 @@ MAX_LOCAL_MESSAGE_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
 MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
+COMPACTION_STEP_EVENTS = 64
+"""Small enough for a compaction to take several steps."""
 FEATURE_LEVEL_TIMEOUT_MS = 120_000
 """The time for the slowest node to hash the largest simulated state.
 
@@ -323,6 +325,7 @@ class Simulation:
         with pytest.MonkeyPatch.context() as monkeypatch:
             monkeypatch.setattr(link, "time", VirtualTimeModule(self.schedule))
             monkeypatch.setattr(arguments, "MIN_QUOTA_BYTES", 1)
+            monkeypatch.setattr("danube_raft.kv.history.MAX_EVENTS_PER_COMPACTION", COMPACTION_STEP_EVENTS)
             try:
                 self._run()
             finally:

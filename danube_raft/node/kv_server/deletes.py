@@ -199,7 +199,7 @@ class DeleteService(Service):
                 "the deadline passed",
                 Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
             )
-        self._proposal_pacer.update(now)
+        self._proposal_pacer.update(now, self._replica.apply_ms)
         while self._delete_queue and now >= self._proposal_pacer.ready_at:
             delete = self._delete_queue.popleft()
             if delete.is_finished:

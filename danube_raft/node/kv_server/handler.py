@@ -246,6 +246,7 @@ class KvServer(Handler):
         can_respond = self._auth_guard is None or self._auth_guard.can_respond()
         replica.replies.flush(self.outbox if can_respond else [])
         replica.iterations += 1
+        replica.apply_ms = 0
 
     def next_timer(self) -> int:
         """The earliest timer of all services."""
@@ -381,6 +382,7 @@ class KvServer(Handler):
             self._memory.wake()
         duration_ns = self._stopwatch() - started_ns
         self._unreported_apply_times_ns.append(duration_ns)
+        replica.apply_ms += duration_ns // 1_000_000
         self._applied_entry_count += len(message.entries)
         self.writes.record_latencies(message.at_ms or now, now + duration_ns // 1_000_000)
 

@@ -76,7 +76,8 @@ class Housekeeping(Service):
         """Time at which the in-flight expiry is considered lost, or 0 if none is in flight."""
         self._compaction_pacer = ProposalPacer()
         self._memory_releaser = MemoryRelease()
-        self._is_memory_release_due = False
+        self._memory_release_at = NEVER
+        """A release can take as long as a step of a compaction, so a pause separates it from the steps."""
 
     @property
     def _is_leader(self) -> bool:
@@ -89,9 +90,9 @@ class Housekeeping(Service):
         self.wake(self._retention.next_check_at)
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
-        self._is_memory_release_due = self._memory_releaser.is_due(self._replica.machine, before_bytes)
-        if self._is_memory_release_due:
-            self.wake(now + HOUSEKEEPING_DELAY_MS)
+        if self._memory_releaser.is_due(self._replica.machine, before_bytes):
+            self._memory_release_at = min(self._memory_release_at, now + HOUSEKEEPING_DELAY_MS)
+            self.wake(self._memory_release_at)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
@@ -107,9 +108,11 @@ class Housekeeping(Service):
         self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def tick(self, now: int) -> None:
-        if self._is_memory_release_due:
-            self._is_memory_release_due = False
+        if now >= self._memory_release_at:
+            self._memory_release_at = NEVER
             self._memory_releaser.release(self._replica.machine)
+            self._compaction_pacer.ready_at = max(self._compaction_pacer.ready_at, now + HOUSEKEEPING_DELAY_MS)
+        self.wake(self._memory_release_at)
         self._retention.maybe_check(self._replica.machine.revision, self._is_caught_up(), now)
         self.wake(self._retention.next_check_at)
         self.client_compactions.expire(now)
@@ -140,7 +143,9 @@ class Housekeeping(Service):
 
     def _maybe_compact(self, now: int) -> None:
         pacer = self._compaction_pacer
-        pacer.update(now)
+        pacer.update(now, self._replica.apply_ms)
+        if self._memory_release_at != NEVER:
+            return
         if now >= pacer.ready_at and self.client_compactions:
             if not self.client_compactions.propose_next():
                 return

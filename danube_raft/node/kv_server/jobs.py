@@ -166,12 +166,12 @@ class JobService(Service):
             if self._stopwatch() >= end_ns:
                 break
         self._slice_ended_ns = self._stopwatch()
-        slice_ms = -((started_ns - self._slice_ended_ns) // _NS_PER_MS)
+        slice_ms = (self._slice_ended_ns - started_ns) / _NS_PER_MS
         activity = self._replica.requests + self._replica.applied_bytes
         load_pause_ms = slice_ms if activity != self._activity_at_last_slice else 0
         worker_pause_ms = min((now - self._last_step_at) // 8, MAX_WORKER_POLL_INTERVAL_MS)
         self._activity_at_last_slice = activity
-        self._next_slice_at = now + slice_ms + max(job.min_pause_ms, load_pause_ms, worker_pause_ms)
+        self._next_slice_at = now + round(slice_ms + max(job.min_pause_ms, load_pause_ms, worker_pause_ms))
         self._finish_if_ended(job, now)
 
     def _finish_if_ended(self, job: Job, now: int) -> None:

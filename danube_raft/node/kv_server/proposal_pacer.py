@@ -28,8 +28,10 @@ class ProposalPacer:
         """Record that the command was applied."""
         self._is_last_proposal_applied = True
 
-    def update(self, now: int) -> None:
-        """Call this in each iteration before reading `ready_at`."""
+    def update(self, now: int, apply_ms: int) -> None:
+        """Call this in each iteration before reading `ready_at`. The iteration has applied entries for `apply_ms`."""
         if self._is_last_proposal_applied:
             self._is_last_proposal_applied = False
-            self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * (now - self._proposed_at), self.MAX_PAUSE_MS)
+            # `now` is the start of the iteration, so a short pause would be over before other requests get their turn.
+            duration_ms = max(now - self._proposed_at, apply_ms)
+            self.ready_at = now + min(self.PAUSE_TO_LATENCY_RATIO * duration_ms, self.MAX_PAUSE_MS)

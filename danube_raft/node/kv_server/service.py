@@ -106,6 +106,8 @@ class Replica:
         self.slow_log = SlowRequestLog(config)
         self.applied_bytes = 0
         """Bytes of the log that were applied since the process started."""
+        self.apply_ms = 0
+        """The time spent on applying entries in this event-loop iteration."""
         self.iterations = 0
         self.requests = self.received_bytes = 0
         """Totals over all clients since the process started."""
