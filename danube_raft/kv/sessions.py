@@ -117,16 +117,14 @@ class Sessions:
             else:
                 yield session_id, session.last_used_ms, session.low_water, session.results
 
-    def freeze(self) -> Sessions:
-        """Return a copy that supports only `export`. It is cheap, because the number of sessions is limited."""
-        frozen_sessions = Sessions()
-        frozen_sessions._by_id = self._by_id.copy()
-        for session_id, session in self._by_id.items():
-            if type(session) is SessionState:
-                session_copy = SessionState(session.last_used_ms, session.low_water)
-                session_copy.results = session.results.copy()
-                frozen_sessions._by_id[session_id] = session_copy
-        return frozen_sessions
+    def export_copy(self) -> list[tuple[SessionId, int, int, dict[int, Result]]]:
+        """Like `export`, but later writes do not change the result. The number of sessions limits the cost."""
+        return [
+            (session_id, session[_LAST_USED_MS_INDEX], serial := session[_REQUEST_SERIAL_INDEX], {serial: session[-1]})
+            if isinstance(session, tuple)
+            else (session_id, session.last_used_ms, session.low_water, session.results.copy())
+            for session_id, session in self._by_id.items()
+        ]
 
     def reallocate(self) -> None:
         """Replace every session by an equal copy, so that the memory of deleted records can be released.

@@ -49,6 +49,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.kv.capture import Capture
 from danube_raft.kv.frozen_history import FrozenHistory
+from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.history import total_state_bytes
 from danube_raft.kv.leases import LeaseRow
 from danube_raft.kv.machine import Machine
@@ -164,7 +165,8 @@ class FrozenState(Iterator[bytes]):
         self._captures = ExitStack()
         self._history = self._captures.enter_context(closing(FrozenHistory(machine.history)))
         self._leases = self._captures.enter_context(machine.leases.capture())
-        self._sessions = machine.sessions.freeze()
+        with gc_paused():
+            self._sessions = machine.sessions.export_copy()
         self._header = _build_header(machine)
         self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
         for section, items in _copy_small_sections(machine).items():
@@ -181,6 +183,11 @@ class FrozenState(Iterator[bytes]):
         self._steps.close()
         self._captures.close()
         self._sections.clear()
+
+    @property
+    def dropped_bytes(self) -> int:
+        """See `FrozenHistory.dropped_bytes`."""
+        return self._history.dropped_bytes
 
     @property
     def pinned_bytes(self) -> int:
@@ -209,12 +216,12 @@ class FrozenState(Iterator[bytes]):
         yield from self._collect(LEASE_KEYS_SECTION, self._split_leases(self._leases.slices(slice_items)))
         sessions = (
             (client_id, last_used_ms, low_water_serial, len(results))
-            for client_id, last_used_ms, low_water_serial, results in self._sessions.export()
+            for client_id, last_used_ms, low_water_serial, results in self._sessions
         )
         yield from self._collect(SESSIONS_SECTION, self._slice(sessions))
         results = (
             (request_serial, *result)
-            for *_, results in self._sessions.export()
+            for *_, results in self._sessions
             for request_serial, result in sorted(results.items())
         )
         yield from self._collect(RESULTS_SECTION, self._slice(results))

@@ -60,6 +60,7 @@ from danube_raft.node.kv_server.usage_service import UsageService
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
@@ -397,6 +398,7 @@ class KvServer(Handler):
         for service in self._services:
             service.discarding_state()
         self.replica.machine.release_memory()
+        trim_heap()
 
     def _replace_state(self, machine: Machine, now: int) -> None:
         """Replace the state machine with one that was loaded from a snapshot."""

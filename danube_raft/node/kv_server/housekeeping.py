@@ -173,7 +173,8 @@ class Housekeeping(Service):
             self.wake(self._next_memory_check_at)
             return None
         worthwhile_bytes = excess_bytes if excess_bytes >= 0 else margin_bytes
-        if not history.events or history.reclaimable_bytes <= worthwhile_bytes:
+        is_worthwhile = history.reclaimable_bytes > worthwhile_bytes and not self._memory.is_capacity_lowered_by_jobs
+        if not history.events or not is_worthwhile:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
         if self._memory_warning_limiter.should_log(now):

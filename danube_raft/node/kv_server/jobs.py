@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import TypeAlias
 
@@ -29,13 +30,17 @@ from danube_raft.node.kv_server.job_worker import (
     Outcome,
     Worker,
 )
+from danube_raft.node.kv_server.memory import MIN_SHRINK_BYTES_FOR_RELEASE
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.system.allocator import trim_heap
 
 MAX_SLICE_MS = 25
 MIN_PAUSE_MS = 1
 MAX_WORKER_POLL_INTERVAL_MS = 100
 """While a job waits for its worker, the poll interval grows to this value."""
 _NS_PER_MS = 1_000_000
+
+log = logging.getLogger("danube_raft.kv_server")
 
 
 class Job:
@@ -54,6 +59,8 @@ class Job:
         self.abort_reason: JobFailure | None = None
         self._state = None if machine is None else FrozenState(machine, slice_items)
         self._has_more_input = True
+        self.has_pinned_much = False
+        """Whether the job has freed enough versions for a trim of the heap to be worthwhile."""
 
     @property
     def pinned_bytes(self) -> int:
@@ -85,6 +92,7 @@ class Job:
     def release_state(self) -> None:
         """Drop the frozen state, and feed the worker no more."""
         if self._state is not None:
+            self.has_pinned_much = self._state.dropped_bytes >= MIN_SHRINK_BYTES_FOR_RELEASE
             self._state.close()
         self._state, self._has_more_input = None, False
 
@@ -147,6 +155,7 @@ class JobService(Service):
         """Run a slice if it is due, and finish the jobs that have ended."""
         for job, (_, created_at, timeout_ms) in self._jobs.items():
             if job.abort_reason is None and now >= created_at + timeout_ms:
+                log.warning("aborting a background job after %d ms: check the disk and the load", now - created_at)
                 job.abort(JobFailure(f"timed out after {now - created_at} ms"))
         if self._run_queue and now >= self._next_slice_at:
             self._run_slice(self._run_queue[0], now)
@@ -178,6 +187,8 @@ class JobService(Service):
         if (outcome := job.worker.poll()) is None:
             return
         job.release_state()
+        if job.has_pinned_much:
+            trim_heap()
         if job in self._run_queue:
             self._run_queue.remove(job)
         on_done, _, _ = self._jobs.pop(job)

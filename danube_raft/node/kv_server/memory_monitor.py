@@ -21,6 +21,7 @@ from danube_raft.errors import NoSpace, Overloaded
 from danube_raft.node.kv_server.jobs import JobService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.memory_budget import (
+    PINNED_DIVISOR,
     apply_limit_setting,
     describe_oversized_quota,
     largest_store_bytes,
@@ -81,6 +82,11 @@ class MemoryMonitor(Service):
 
     def start(self, now: int) -> None:
         self.tick(now)
+
+    @property
+    def is_capacity_lowered_by_jobs(self) -> bool:
+        """Whether jobs pin more than their allowance. A compaction would then free little, and pin more."""
+        return self._jobs.pinned_bytes > self.capacity_bytes // PINNED_DIVISOR
 
     def check_growth(self, pending_write_bytes: int) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""

@@ -108,7 +108,7 @@ def test_bug_in_the_worker_reaches_the_event_loop(files, monkeypatch):
         finish(snapshot_job(files, Machine()))
 
 
-def test_kv_server_outlives_a_hung_disk(tmp_path, monkeypatch):
+def test_kv_server_outlives_a_hung_disk(tmp_path, monkeypatch, caplog):
     is_hung, has_recovered = threading.Event(), threading.Event()
     monkeypatch.setattr(SnapshotWriter, "write", lambda *_: (is_hung.set(), has_recovered.wait(WAIT_S)))
     node = SteppedKv(tmp_path, SMALL_LIMITS, create_job=ThreadJob, snapshot_max_ms=5_000)
@@ -123,6 +123,7 @@ def test_kv_server_outlives_a_hung_disk(tmp_path, monkeypatch):
     node.advance(5_000)
     assert (node.machine.applied_index, node.machine.history.observers) == (4, [])
     assert node.kv.snapshots.is_busy, "a second writer would use the same temporary file"
+    assert "check the disk" in caplog.text
     has_recovered.set()
     until(lambda: node.advance(100) or not node.kv.snapshots.is_busy, "the end of the job")
     assert (node.kv.report(node.now)["snapshots_failed"], list(tmp_path.iterdir())) == (1, [])

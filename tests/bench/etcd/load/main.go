@@ -138,7 +138,8 @@ func run(request func(client, number int)) figures {
 func watch(write func(client, number int), options ...clientv3.OpOption) figures {
 	current, err := instance(0).Get(ctx, key(0))
 	check(err)
-	options = append(options, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(current.Header.Revision+1))
+	options = append(options, clientv3.WithPrefix(), clientv3.WithCreatedNotify(),
+		clientv3.WithRev(current.Header.Revision+1))
 	for number := range load.Watchers {
 		responses := instance(number).Watch(ctx, prefix, options...)
 		<-responses
