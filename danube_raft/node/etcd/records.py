@@ -213,7 +213,7 @@ class ChunkedRange:
         add_key_value = chunk.kvs.add
         for record in records:
             fill_key_value(add_key_value(), record)
-            chunk_bytes += len(record[VALUE] or b"")
+            chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
             if chunk_bytes >= CHUNK_BYTES:
                 self._chunks.append(chunk.SerializeToString())
                 chunk, chunk_bytes = messages.RangeResponse(), 0
