@@ -52,7 +52,7 @@ def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
 @pytest.mark.process
 def test_quota_beyond_the_memory_is_set_with_a_warning(tmp_path, run):
     # The node shares the command's standard error, and would log its own warning at an arbitrary time.
-    with embedded_node(tmp_path / "data", threads=False, memory_limit_bytes=400 * MIB, log_level="error") as node:
+    with embedded_node(tmp_path / "data", threads=False, memory_limit_bytes=256 * MIB, log_level="error") as node:
         result = run("quota", "set", "1GiB", "--endpoints", node.endpoint)
         assert result.code == 0
         assert "rejects growth at 40" in result.err

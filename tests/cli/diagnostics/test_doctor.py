@@ -420,7 +420,7 @@ def test_doctor_reports_unequal_or_unmet_history_retention(healthy_survey):
     (finding,) = problems_and_warnings(healthy_survey)
     assert "because history_max_bytes is 128" in finding.text
     assert "raise history_max_bytes" in finding.step
-    leader.status.update(memory_limit_bytes=400 << 20, memory_limit_source="cgroup", history_max_bytes=20 << 20)
+    leader.status.update(memory_limit_bytes=256 << 20, memory_limit_source="cgroup", history_max_bytes=20 << 20)
     assert any("its memory limit caps that setting" in each.step for each in problems_and_warnings(healthy_survey))
 
 
