@@ -3,7 +3,7 @@
     memory limit ≥ 1.4 x store + 200 MiB
 
 A node holds its store once. The factor covers the difference between real memory and the size that the quota counts,
-and the versions that a background job pins, up to an eighth of the largest store. A job that pins more lowers the
+and the versions that a background job pins, up to a quarter of the largest store. A job that pins more lowers the
 capacity until it has released them. The rest is for the processes, their buffers and the requests in flight.
 
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
@@ -22,7 +22,7 @@ from danube_raft.node.system.memory import MemoryLimit
 
 MEMORY_PER_STORE_BYTE = 1.4
 OVERHEAD_BYTES = 200 * MIB
-PINNED_DIVISOR = 8
+PINNED_DIVISOR = 4
 SMALL_LIMIT_DIVISOR = 16
 """A limit below the overhead still allows a store of this fraction, because a small store needs little overhead."""
 MAX_RESERVE_BYTES = 64 * MIB

@@ -29,7 +29,7 @@ def test_capacity_falls_only_when_free_memory_is_nearly_gone(free_mib, capacity_
     assert budget.memory_capacity_bytes(limit, 100 * MIB) == capacity_mib * MIB
 
 
-@pytest.mark.parametrize(("pinned_mib", "capacity_mib"), [(165, 1_320), (200, 1_285)])
+@pytest.mark.parametrize(("pinned_mib", "capacity_mib"), [(330, 1_320), (365, 1_285)])
 def test_versions_that_a_job_pins_lower_the_capacity_beyond_their_allowance(pinned_mib, capacity_mib):
     assert budget.memory_capacity_bytes(MemoryLimit(2_048 * MIB, "cgroup"), 0, pinned_mib * MIB) == capacity_mib * MIB
 

@@ -56,7 +56,7 @@ def test_quota_beyond_the_memory_is_set_with_a_warning(tmp_path, run):
         result = run("quota", "set", "1GiB", "--endpoints", node.endpoint)
         assert result.code == 0
         assert "rejects growth at 40" in result.err
-        assert "give each node 2860 MiB of memory" in result.err
+        assert "give each node 1634 MiB of memory" in result.err
         assert run("quota", "set", "40MiB", "--endpoints", node.endpoint).err == ""
 
 
