@@ -171,6 +171,7 @@ def test_failed_upload_keeps_object_of_concurrent_writer(mock_s3):
     assert mock_s3.objects == {f"p/{NAME}": b"other"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checksums", ["required", "unsupported"])
 def test_backups_need_no_copy_bulk_delete_or_checksum_setting(mock_s3, checksums):
     operations = set()
@@ -232,6 +233,7 @@ def check_backups_and_retention(server):
     assert S3Prefix(URL).list_names() == [name, "folder/"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["ALL_PROXY", "HTTP_PROXY"])
 def test_backups_work_if_only_a_proxy_reaches_the_server(mock_s3, monkeypatch, variable):
     # The mock accepts absolute URLs, so it serves as the proxy.
@@ -240,6 +242,7 @@ def test_backups_work_if_only_a_proxy_reaches_the_server(mock_s3, monkeypatch, v
     check_backups_and_retention(mock_s3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("denied", ["presigned_url", "missing_key"])
 def test_backups_work_under_a_strict_bucket_policy(mock_s3, monkeypatch, denied):
     def respond(request, respond=mock_s3.respond):

@@ -30,7 +30,7 @@ def _no_retries(monkeypatch):
     monkeypatch.setattr(s3_module, "MAX_RETRIES", 0)
 
 
-@pytest.fixture(params=["directory", "s3"])
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.slow)])
 def location(request, tmp_path):
     if request.param == "directory":
         (tmp_path / "backups").mkdir()
@@ -65,6 +65,7 @@ def test_truncated_or_altered_upload_keeps_previous_file(location, monkeypatch, 
     assert b"".join(location.read(NAME)) == b"old"
 
 
+@pytest.mark.slow
 def test_truncated_upload_does_not_remain_as_a_backup(s3, monkeypatch):
     location = S3Prefix(f"s3://{BUCKET}/short-upload")
     write = location.write
@@ -140,6 +141,7 @@ def test_listing_has_all_pages_and_only_its_own_prefix(s3):
     assert find_expired_names(files, 2_000, 7, names[-1], 2) == names[:-2]
 
 
+@pytest.mark.slow
 def test_object_replaced_during_download_is_detected(s3):
     location = S3Prefix(f"s3://{BUCKET}/replaced")
     location.write(NAME, CHUNKS[:6])
@@ -150,6 +152,7 @@ def test_object_replaced_during_download_is_detected(s3):
         next(chunks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "bucket", "cause"),
     [
@@ -166,6 +169,7 @@ def test_rejected_request_names_cause_but_no_secret(s3, monkeypatch, variables, 
     assert not [secret for secret in (SECRET, ACCESS_KEY_ID, *variables.values()) if secret in failure.value.message]
 
 
+@pytest.mark.slow
 def test_credentials_with_line_ends_and_quotes_work(s3, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"{ACCESS_KEY_ID}\r\n")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f'"{SECRET}"\n')
@@ -173,6 +177,7 @@ def test_credentials_with_line_ends_and_quotes_work(s3, monkeypatch):
     assert S3Prefix(f"s3://{BUCKET}/empty").list_files() == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_no_retries")
 def test_missing_credentials_name_the_variables(s3, monkeypatch):
     requested_paths = []
@@ -222,6 +227,7 @@ def test_https_endpoint_is_trusted_only_with_its_ca(s3, monkeypatch, tmp_path):
         assert not S3Prefix(f"s3://{BUCKET}").has_file(NAME)
 
 
+@pytest.mark.slow
 def test_endpoint_with_password_is_rejected_unquoted(s3, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", s3.endpoint.replace("//", "//user:hunter2@"))
     with pytest.raises(InvalidArgument, match=r"^AWS_ENDPOINT_URL must have the form [^@]*$"):

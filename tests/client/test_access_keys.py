@@ -101,6 +101,7 @@ REJECTION_CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REJECTION_CASES)
 def test_mismatched_access_key_fails_fast(case, open_store):
     secrets, key, expected_message = REJECTION_CASES[case]
@@ -158,6 +159,7 @@ def test_store_waits_for_restarting_node_that_accepts_its_key(secure_node, open_
         recovery.join()
 
 
+@pytest.mark.slow
 def test_store_retries_node_that_is_at_its_connection_limit(open_store):
     """A port at its limit closes connections in the same way as a port of another cluster."""
     with (
@@ -178,6 +180,7 @@ def test_store_retries_node_that_is_at_its_connection_limit(open_store):
         recovery.join()
 
 
+@pytest.mark.slow
 def test_dropped_connection_is_not_reported_as_auth_failure(open_store, broker_key_file):
     """A stopping node, or a proxy without a backend, closes connections like a node that requires a key."""
     for secrets, key_file in (((), ""), ([OLD_SECRET], str(broker_key_file))):
@@ -198,6 +201,7 @@ def test_dropped_connection_is_not_reported_as_auth_failure(open_store, broker_k
                 recovery.join()
 
 
+@pytest.mark.slow
 def test_cluster_key_rotation_fails_no_request(secure_node, open_store, tmp_path, threads):
     """The rotation is also rolled back and repeated."""
     key_file = write_key_file(tmp_path / "broker.key", key_line(OLD_SECRET), key_line(NEW_SECRET))

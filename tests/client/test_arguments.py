@@ -77,6 +77,7 @@ def test_invalid_arguments_are_rejected_before_sending(node, store, operation):
     store.put("/a", 1, MetaOptions.WITH_PREV_KEY)
 
 
+@pytest.mark.slow
 def test_timeout_without_any_response_hints_at_wrong_port(node, open_store):
     node.script += [DROP] * 99
     with open_store(node.endpoint, timeout_ms=600) as store:

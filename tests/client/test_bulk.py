@@ -26,6 +26,7 @@ def has_no_writes_in_flight(store):
     return session.low_water == session._next_serial
 
 
+@pytest.mark.slow
 def test_bulk_calls_batch_requests_and_report_results_in_input_order(store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 700)
     reports = []
@@ -176,6 +177,7 @@ def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, n
     assert len(node.records) == 2
 
 
+@pytest.mark.slow
 def test_bulk_put_without_response_is_uncertain(open_store, node):
     with open_store(node.endpoint, timeout_ms=800) as store:
         node.script += [PROBE, *[DROP] * 9]
@@ -270,6 +272,7 @@ def test_bulk_retry_does_not_overwrite_later_put(store, node):
     assert store.get("/a").value == 2
 
 
+@pytest.mark.slow
 def test_put_many_sends_no_further_requests_after_quorum_loss_timeout(open_store, node):
     """A node without a leader still serves session reads."""
 

@@ -89,6 +89,7 @@ def test_unresponsive_dns_does_not_delay_other_endpoints(node, open_store, fake_
     dns_reply.set()
 
 
+@pytest.mark.slow
 def test_watch_connects_despite_slow_dns(node, open_store, fake_dns):
     """A VPN or a distant DNS server makes every lookup slow."""
     fake_dns.addresses["db"], fake_dns.blocked["db"], fake_dns.block_s = ["127.0.0.1"], threading.Event(), 0.3
@@ -173,6 +174,7 @@ def test_resolver_thread_failure_leaks_no_descriptors(fake_dns, monkeypatch):
     context.term()
 
 
+@pytest.mark.slow
 def test_no_connection_error_names_unresolvable_host(open_store, fake_dns):
     with (
         open_store("10.0.0.256:1,no-such-host:1", timeout_ms=1_000) as store,

@@ -94,6 +94,7 @@ def test_client_does_not_switch_to_other_cluster_that_has_no_leader(node, other_
     assert store.get("/k").value == "mine"
 
 
+@pytest.mark.slow
 def test_write_in_flight_is_uncertain_after_cluster_switch(node, other_node, store):
     store.get("/k")
 
@@ -152,6 +153,7 @@ def test_listing_never_mixes_pages_of_two_clusters(node, other_node, store):
         store.get_prefix("/a/")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response_count", [0, 1])
 def test_member_change_never_continues_in_other_cluster(node, other_node, store, response_count):
     """The first cluster stops either before or after its first response."""

@@ -23,6 +23,7 @@ def test_only_first_72_password_bytes_are_significant():
         hash_password(b"p" * 73)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "password_hash",
     [

@@ -120,6 +120,7 @@ def test_failed_certificate_reload_keeps_old_certificates_and_logs_once(files, c
     assert certificates.report == report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trusted_ca", "sends_chain", "is_accepted"),
     [("middle", False, True), ("middle", True, True), ("ca", True, True), ("ca", False, False)],
@@ -206,6 +207,7 @@ async def test_revocation_applies_while_the_server_key_is_missing(files, revokin
         assert [await connect(ann), await connect(bob)] == [None, ("host1", "bob")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [None, b"", b"no list"])
 async def test_unusable_revocation_list_rejects_all_until_repaired(revoking_ca, caplog, content):
     ca, certificates, ann, _ = revoking_ca

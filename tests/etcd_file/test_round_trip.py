@@ -13,6 +13,7 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 SEEDS = range(40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_exported_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
     store = RandomStore(seed)
@@ -24,6 +25,7 @@ def test_exported_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, se
     assert [each for each in actual if each >= compaction_revision] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_supplement_bucket_contains_no_keys_or_values(tmp_path, seed):
     file = EditableFile(write_snapshot_file(tmp_path, RandomStore(seed).driver.machine))
@@ -32,6 +34,7 @@ def test_supplement_bucket_contains_no_keys_or_values(tmp_path, seed):
     assert VALUE_MARK not in data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_etcd", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_etcd):

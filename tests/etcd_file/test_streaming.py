@@ -52,6 +52,7 @@ def assert_file_matches_restored_history(directory, machine):
     assert compaction_revision == revisions.etcd_compaction_revision(history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(8, long=200))
 def test_file_matches_restored_history(tmp_path, small_blocks, seed):
     assert_file_matches_restored_history(tmp_path, RandomStore(seed).driver.machine)

@@ -219,6 +219,7 @@ def test_protocol_violation_raises_connection_fault(frames, code):
     assert caught.value.code == code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_random_frames_cause_no_crash_or_leak(seed):
     """A client cannot crash the process."""

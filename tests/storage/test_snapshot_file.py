@@ -260,6 +260,7 @@ def test_snapshot_from_newer_version_raises_newer_format(tmp_path):
         verify(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_randomly_corrupted_snapshot_is_rejected(tmp_path, seed):
     rng = random.Random(seed)

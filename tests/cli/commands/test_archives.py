@@ -119,6 +119,7 @@ def test_restore_and_import_read_compressed_files(run_live, store_file, tmp_path
     assert run_live("import", store_file(SUPPORTED[kind](DUMP)), "-o", "json").json["imported"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", UNSUPPORTED)
 def test_unsupported_archive_format_is_named_and_not_called_corrupt(run, store_file, tmp_path, text):
     file = store_file(UNSUPPORTED[text](save_snapshot(tmp_path).read_bytes()))
@@ -168,6 +169,7 @@ def test_snapshot_containing_tar_magic_is_not_detected_as_tar():
     assert archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT_CONTENT) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gzip", "zip", "stored zip"])
 def test_corrupt_archive_is_rejected_or_extracts_the_original_bytes(tmp_path, kind):
     intact_archive, rng, rejected_count = SUPPORTED[kind](DUMP), random.Random(kind), 0

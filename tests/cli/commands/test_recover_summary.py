@@ -64,6 +64,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("create", "fields", "text"), FILES.values(), ids=FILES)
 def test_snapshot_timestamp_comes_from_file_content_not_mtime(run, recover, tmp_path, create, fields, text):
     file = create(tmp_path)

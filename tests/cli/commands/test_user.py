@@ -64,6 +64,7 @@ def test_rejected_user_add_keeps_the_user_of_a_concurrent_add(run, admin, monkey
     assert list(admin.users()["app"]["keys"]) == ["app"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "failures", "code"),
     [

@@ -335,6 +335,7 @@ def test_restore_preserves_the_order_of_etcd_queue_items(run_live, store, prefix
     assert first < second < third
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_retained_revision_can_be_restored(run_live, store, prefix, seed):
     rng, states = random.Random(seed), {}
@@ -439,6 +440,7 @@ def test_history_lists_only_changes_after_the_compaction_revision(run, other_nod
     assert f"up to revision {revisions[1]} are compacted" in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["/empty/it's a key", "-empty"])
 @pytest.mark.parametrize(
     ("command", "expected_arguments", "stdin"),

@@ -105,6 +105,7 @@ def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path):
         until(lambda: "does not respond" in error_message(), "the diagnosis")
 
 
+@pytest.mark.slow
 def test_doctor_finds_the_limit_with_a_key_that_is_not_exempt(tmp_path):
     keys, key_file = admin_key_file(tmp_path / "keys")
     with (

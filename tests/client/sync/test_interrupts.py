@@ -228,6 +228,7 @@ def test_interrupted_with_block_closes_watch_or_mirror(client, interrupts, use):
             check_usable(client, interrupt)
 
 
+@pytest.mark.slow
 def test_interrupted_leadership_handle_leaks_nothing(client, interrupts):
     def use():
         nonlocal is_entered

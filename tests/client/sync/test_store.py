@@ -160,6 +160,7 @@ def test_overloaded_node_is_retried_with_same_serial(node, store):
     assert len({request[wire.SERIAL] for request in node.requests_for("put")}) == 1
 
 
+@pytest.mark.slow
 def test_late_reply_to_earlier_request_is_ignored(node, store, open_store, threads):
     node.script += [HOLD, *[DROP] * 9]
     with pytest.raises(errors.Timeout), open_store(node.endpoint, timeout_ms=600) as short_timeout_store:
@@ -236,6 +237,7 @@ def test_errors_reach_caller_with_details(node, store):
         store.put("/a", 1)
 
 
+@pytest.mark.slow
 def test_sixteen_threads_share_one_store(node, store, threads):
 
     def work(name):

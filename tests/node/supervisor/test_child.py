@@ -134,6 +134,7 @@ def test_crash_without_error_report_is_root_cause(fakes, supervisor):
     supervisor._children.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_limit", "script", "error", "is_out_of_memory"),
     [

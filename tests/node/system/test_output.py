@@ -42,6 +42,7 @@ def program(source, stderr):
             process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pipe", "socket", "terminal"])
 def test_stalled_reader_blocks_neither_writes_nor_exit(kind):
     read_fd, write_fd = open_stream(kind)

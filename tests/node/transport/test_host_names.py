@@ -57,6 +57,7 @@ def send_until_received(sender, messages, port):
     return until(try_receive, "a message")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["link", "probe", "seed"])
 @pytest.mark.parametrize("addresses", [[DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
 def test_sender_connects_to_the_resolved_address_that_responds(context, names, listen, kind, addresses):
@@ -141,6 +142,7 @@ def try_listen(listen, address):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [PeerLinks, SeedLink])
 @pytest.mark.parametrize("interim_addresses", [[DEAD_HOST], []])
 def test_sender_reconnects_to_node_whose_old_ip_address_was_reused(
