@@ -9,11 +9,12 @@ import random
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 from ports import WORKER_PORTS
-from warm_cli import serve_commands
+from warm_cli import CommandServer
 
 from danube_raft import pytest_plugin
 
@@ -39,6 +40,14 @@ gc.set_threshold(20_000)
 
 COROUTINE_TIMEOUT_S = 180
 PROCESS_TESTS = Path(__file__).parent / "process"
+COLD_START_TESTS = (
+    "bench",
+    "process/test_fork_server.py",
+    "process/test_lifecycle.py",
+    "process/test_memory_limit.py",
+    "process/test_orphans.py",
+)
+"""These tests check how a process starts or what it costs, so each of their processes is a new interpreter."""
 REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}
 
 
@@ -81,11 +90,24 @@ def pytest_make_collect_report(collector):
     return report
 
 
+@pytest.fixture(autouse=True, scope="session")
+def command_server():
+    with closing(CommandServer()) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _fork_commands(request, command_server):
+    """Let the harnesses fork their nodes and commands from a server that has imported the modules."""
+    is_cold = any(request.path.is_relative_to(Path(__file__).parent / path) for path in COLD_START_TESTS)
+    with nullcontext() if is_cold else command_server.forking():
+        yield
+
+
 @pytest.fixture(scope="session")
-def warm_cli():
+def warm_cli(command_server):
     """Runs commands without the start-up time of a process: `warm_cli.run("get", "/a")`."""
-    with serve_commands() as cli:
-        yield cli
+    return command_server.start()
 
 
 def _starts_real_nodes(item):

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import subprocess
 import sys
 import urllib.request
 from contextlib import ExitStack, closing, suppress
@@ -13,6 +12,7 @@ from ports import free_ports
 from real_cluster import Guard
 from real_etcd_versions import etcd_program
 from real_node import START_S, until
+from warm_cli import WarmProcess
 
 from danube_raft.grpc.call import Status
 from tests.etcd.gateway import RESPONSE_TIMEOUT_S, post_json, reported_leader
@@ -52,7 +52,7 @@ class Launcher:
         }
         with (self._directory / f"{name}.log").open("ab") as log:
             command = [*self._command, *(f"--{flag}={value}" for flag, value in flags.items())]
-            process = subprocess.Popen(command, cwd=self._directory, env=ENVIRONMENT, stdout=log, stderr=log)
+            process = WarmProcess(command, cwd=self._directory, env=ENVIRONMENT, stdout=log, stderr=log)
         self._guard.watch(process.pid)
         self.processes[name] = process
         self._exit_stack.callback(self._stop, process)

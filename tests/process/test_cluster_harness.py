@@ -1,5 +1,6 @@
-"""The harness for real clusters leaves no process behind, however a test ends."""
+"""The harness for real clusters starts nodes cheaply, and leaves no process behind, however a test ends."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -7,7 +8,7 @@ import sys
 import psutil
 import pytest
 from real_cluster import RealCluster
-from real_node import WAIT_S, is_running, until
+from real_node import WAIT_S, RealNode, is_running, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -54,3 +55,13 @@ def test_failing_test_leaves_no_process(tmp_path):
         failing_test()
     assert len(processes) >= 4
     assert not any(map(is_running, processes))
+
+
+@pytest.mark.parametrize(("variables", "module"), [({}, "tests.support.warm_cli"), ({"TZ": "X0"}, "danube_raft_cli")])
+def test_node_is_forked_unless_a_variable_needs_a_new_interpreter(tmp_path, variables, module):
+    node = RealNode(tmp_path / "data")
+    node.environment |= variables
+    with node:
+        supervisor = node.processes()[0]
+        assert (supervisor.ppid(), supervisor.cmdline()[2]) == (os.getpid(), module)
+        assert (node.stop()[0], node.survivors()) == (0, [])

@@ -3,13 +3,13 @@
 import base64
 import os
 import signal
-import subprocess
 import sys
 import zlib
 
 from ports import free_ports
 from real_cluster import Guard
 from real_node import START_S, until
+from warm_cli import WarmProcess
 
 from tests.etcd.gateway import post_json
 
@@ -55,7 +55,7 @@ class Host:
 
     def start(self, *program, **environment):
         with self.log_path.open("wb") as log:
-            self.process = subprocess.Popen(
+            self.process = WarmProcess(
                 [*program, *(f"--{name}={value}" for name, value in self.flags.items())],
                 stdout=log,
                 stderr=log,

@@ -4,13 +4,13 @@ import http.client
 import os
 import socket
 import ssl
-import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 
 from real_cluster import Guard
 from real_node import START_S, until
+from warm_cli import WarmProcess
 
 OUR_COMMAND = (sys.executable, "-m", "danube_raft_cli.etcd_command")
 LOG_NAME = "output.log"
@@ -86,7 +86,7 @@ def running_member(command, directory, flags, variables=None):
     with (
         closing(Guard()) as guard,
         (directory / LOG_NAME).open("wb") as log,
-        subprocess.Popen(
+        WarmProcess(
             [*command, *(f"--{name}={value}" for name, value in flags.items())],
             cwd=directory,
             env=environment | (variables or {}),

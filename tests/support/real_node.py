@@ -14,6 +14,7 @@ import time
 import psutil
 from ports import free_ports
 from stepped_kv import machine_after, members, plant_snapshot, put
+from warm_cli import WarmProcess, run_warm
 
 from danube_raft import MetadataStore, Node
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
@@ -99,17 +100,17 @@ class RealNode:
 
     def run(self, *arguments, check=False, **options):
         """Run that command with the node's settings, and return its exit code and output. `options` are passed to
-        `subprocess.run`.
+        `run_warm`.
         """
-        defaults = {"capture_output": True, "text": True, "timeout": 60, "env": os.environ | self.environment}
-        return subprocess.run(self.command(*arguments), check=check, **(defaults | options))
+        defaults = {"timeout": 60, "env": os.environ | self.environment}
+        return run_warm(self.command(*arguments), check=check, **(defaults | options))
 
     def spawn(self):
         arguments = ("node", "start", "--data-dir", str(self.data_dir), "--client-listen", self.endpoint)
         self.started_at = time.monotonic()
         self._close_output()
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
+            self.process = WarmProcess(
                 self.command(*arguments, "--raft-listen", self.raft_endpoint),
                 stdout=subprocess.PIPE,
                 stderr=log,

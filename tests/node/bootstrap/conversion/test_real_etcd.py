@@ -15,6 +15,7 @@ from converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_
 from peer_ca import PeerCa
 from real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
+from warm_cli import run_warm
 
 GUIDES = Path(__file__).parents[4] / "docs" / "guides"
 NEWEST = ETCD_VERSIONS[-1]
@@ -83,7 +84,7 @@ def check_fence(host, version):
 
 def run_command(host, *arguments):
     command = [sys.executable, "-m", "danube_raft_cli", *arguments, "--data-dir", host.data_dir]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
+    result = run_warm(command, timeout=START_S)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
