@@ -1,6 +1,7 @@
 """An acknowledged keep-alive keeps the lease's keys for the TTL, counted from the moment that it was sent."""
 
 import asyncio
+import copy
 import math
 import random
 import signal
@@ -17,7 +18,7 @@ from danube_raft.node.etcd import lease as lease_service
 from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_client_isolation import error_reply
-from tests.etcd.test_port import FakeNodeCall, next_iteration, reply
+from tests.etcd.test_port import REQUEST, FakeNodeCall, next_iteration, reply
 
 LEASES_PER_NODE = 4
 TTL_S = 3
@@ -39,13 +40,13 @@ async def test_each_keep_alive_gets_the_result_of_a_later_renewal(seed, monkeypa
             lease_id = rng.randint(1, 5)
             requests.append((lease_id, step))
             call.send(ID=lease_id)
-            await next_iteration()
         elif retries and rng.random() < 0.5:
             function, *arguments = retries.pop()
             function(*arguments)
         elif renewals:
             sent_step, leases, on_reply = renewals.pop(rng.randrange(len(renewals)))
             on_reply(error_reply(NoLeader) if rng.random() < 0.2 else reply((1_000 * sent_step,) * len(leases)))
+        await next_iteration()
         renewals += [(step, op.leases, on_reply) for _, op, on_reply in call.link.requests]
         call.link.requests.clear()
         in_flight = [lease_id for _, leases, _ in renewals for lease_id in leases]
@@ -65,6 +66,7 @@ async def test_waiting_keep_alives_are_renewed_in_full_batches(monkeypatch):
     for lease_id in (2, 0, -1, 2, 3, 1):
         call.send(ID=lease_id)
     call.link.requests.pop()[2](reply((5_000,)))
+    await next_iteration()
     assert [op.leases for _, op, _ in call.link.requests] == [(2, 2**64 - 1), (3, 1)]
     call.link.requests.pop()[2](reply((0, 5_000)))
     call.link.requests.pop()[2](reply((6_000, 7_000)))
@@ -89,12 +91,59 @@ async def test_rejected_lease_ends_stream_after_all_earlier_responses(monkeypatc
     assert call.client.response(call.stream_id)[2]["grpc-status"] == status
 
 
+def open_streams(*tokens):
+    """Keep-alive calls to one port, one for each token."""
+    path = "/etcdserverpb.Lease/LeaseKeepAlive"
+    first_call = FakeNodeCall(path)
+    calls = [copy.copy(first_call) for _ in tokens]
+    for call, token in zip(calls, tokens, strict=True):
+        call.client = type(first_call.client)(call.router.serve)
+        headers = dict(REQUEST) | {":path": path, "token": token}
+        call.stream_id = call.client.request(headers=tuple(headers.items()), end=False)
+    return calls
+
+
+async def test_only_streams_of_the_same_caller_share_an_operation(monkeypatch):
+    monkeypatch.setattr(lease_service, "MAX_LEASES_PER_COMMAND", 4)
+    calls, batches = open_streams("a", "b", "a", "a"), ([1, 2], [3], [4, 1], [5])
+    for call, batch in zip(calls, batches, strict=True):
+        for lease_id in batch:
+            call.send(ID=lease_id)
+    await next_iteration()
+    assert [op.leases for _, op, _ in calls[0].link.requests] == [(1, 2, 4), (5,), (3,)]
+    for _, op, on_reply in calls[0].link.requests:
+        on_reply(reply(tuple(1_000 * lease_id for lease_id in op.leases)))
+    assert tuple([response.TTL for response in call.take_responses()] for call in calls) == batches
+
+
+@pytest.mark.parametrize("error", [None, PermissionDenied, ProtocolVersion, NoLeader])
+async def test_cancelled_or_rejected_stream_does_not_affect_the_others(monkeypatch, error):
+    """Stream 1 is cancelled while the shared operation is in flight, and the node rejects lease 2."""
+    monkeypatch.setattr(lease_service, "RETRY_DELAY_S", 0)
+    calls = open_streams("a", "a", "a")
+    for lease_id, call in enumerate(calls, 1):
+        call.send(ID=lease_id)
+    await next_iteration()
+    calls[0].client.h2.reset_stream(calls[0].stream_id)
+    calls[0].client.step()
+    for _ in range(20):
+        if calls[0].link.requests:
+            name, op, on_reply = calls[0].link.requests.pop(0)
+            leases = op.leases if name == "lease_keep_alive" else ()
+            on_reply(error_reply(error) if error and 2 in leases else reply((5_000,) * len(leases)))
+        await next_iteration()
+    assert [[response.ID for response in call.take_responses()] for call in calls] == [[], [] if error else [2], [3]]
+    has_ended = ["grpc-status" in call.client.response(call.stream_id)[2] for call in calls[1:]]
+    assert has_ended == [error in (PermissionDenied, ProtocolVersion), False]
+
+
 async def test_half_closed_stream_ends_after_its_last_response():
     call = FakeNodeCall("/etcdserverpb.Lease/LeaseKeepAlive")
     call.send(ID=1)
     await next_iteration()
     call.send(ID=1, end=True)
     for ttl_s, status in ((60, None), (0, "0")):
+        await next_iteration()
         call.link.requests[-1][2](reply((1_000 * ttl_s,)))
         assert [response.TTL for response in call.take_responses()] == [ttl_s]
         assert call.client.response(call.stream_id)[2].get("grpc-status") == status

@@ -77,7 +77,6 @@ UNARY_METHODS: Final[Mapping[str, Service]] = {
 STREAMING_METHODS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.KV/RangeStream": range_stream.serve,
     "/etcdserverpb.Watch/Watch": watch_stream.serve,
-    "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive,
     "/v3electionpb.Election/Observe": election.observe,
 }
 
@@ -119,6 +118,7 @@ class EtcdRouter:
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
+            "/etcdserverpb.Lease/LeaseKeepAlive": lease.KeepAliveCalls().serve,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
+from itertools import chain
 from time import monotonic
 from typing import Any, Final
 
@@ -124,11 +125,65 @@ def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     return with_header(response, reply)
 
 
-def keep_alive(call: Rpc, client: Client) -> None:
-    """Serve LeaseKeepAlive."""
-    call.open()
-    keep_alive_stream = KeepAlive(call, client)
-    call.on_message, call.on_end = keep_alive_stream.on_request, keep_alive_stream.on_end
+class KeepAliveCalls:
+    """Starts the rounds of all keep-alive calls, once per event-loop iteration.
+
+    The rounds of equal clients share operations, because the node checks the same credentials for all of them. A shared
+    operation belongs to no call, so closing a call does not affect it. It is attempted once; each call retries alone.
+    """
+
+    def __init__(self) -> None:
+        self._ready_streams: dict[Client, list[KeepAlive]] = {}
+        """The calls that wait for the start of their next round. A call is listed at most once."""
+
+    def serve(self, call: Rpc, client: Client) -> None:
+        """Serve LeaseKeepAlive."""
+        call.open()
+        stream = KeepAlive(call, client, partial(self._schedule_round, client))
+        call.on_message, call.on_end = stream.on_request, stream.on_end
+
+    def _schedule_round(self, client: Client, stream: KeepAlive) -> None:
+        if not self._ready_streams:
+            asyncio.get_running_loop().call_soon(self._start_rounds)
+        self._ready_streams.setdefault(client, []).append(stream)
+
+    def _start_rounds(self) -> None:
+        ready_streams, self._ready_streams = self._ready_streams, {}
+        now = monotonic()
+        for client, streams in ready_streams.items():
+            batch_by_stream: dict[KeepAlive, list[int]] = {}
+            lease_count = 0
+            for stream in streams:
+                for batch in stream.start_round():
+                    if not any(batch):
+                        # Lease 0 needs neither a permission nor a quorum.
+                        stream.renew([batch], now)
+                        continue
+                    if lease_count + len(batch) > MAX_LEASES_PER_COMMAND:
+                        _renew_together(client, batch_by_stream, now)
+                        batch_by_stream, lease_count = {}, 0
+                    batch_by_stream[stream] = batch
+                    lease_count += len(batch)
+            if batch_by_stream:
+                _renew_together(client, batch_by_stream, now)
+
+
+def _renew_together(client: Client, batch_by_stream: Mapping[KeepAlive, list[int]], requested_at: float) -> None:
+    """Renew one batch of leases of each call with a single operation."""
+
+    def on_renewal(responses: Mapping[int, bytes]) -> None:
+        for stream, batch in batch_by_stream.items():
+            stream.respond({lease: responses[lease] for lease in batch})
+
+    def on_error(error: EtcdError) -> None:
+        for stream, batch in batch_by_stream.items():
+            if error.code in _ERRORS_OF_ONE_LEASE and len(batch_by_stream) > 1:
+                stream.renew([batch], requested_at)
+            else:
+                stream.on_renewal_error([batch], requested_at, error)
+
+    leases = list(dict.fromkeys(chain.from_iterable(batch_by_stream.values())))
+    client.run(_try_renewal(leases, requested_at), on_renewal, on_error)
 
 
 class KeepAlive:
@@ -142,9 +197,10 @@ class KeepAlive:
     node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`.
     """
 
-    def __init__(self, call: Rpc, client: Client) -> None:
+    def __init__(self, call: Rpc, client: Client, schedule_round: Callable[[KeepAlive], None]) -> None:
         self._call = call
         self._client = client
+        self._schedule_round = schedule_round
         self._round_requests: deque[int] = deque()
         """The lease of each request of the current round that has no response yet."""
         self._waiting_requests: deque[int] = deque()
@@ -160,7 +216,7 @@ class KeepAlive:
             return
         if self._is_idle():
             # The other requests of this event-loop iteration join the round.
-            asyncio.get_running_loop().call_soon(self._start_round)
+            self._schedule_round(self)
         self._waiting_requests.append(request.ID)
 
     def on_end(self) -> None:
@@ -172,37 +228,41 @@ class KeepAlive:
     def _is_idle(self) -> bool:
         return not (self._round_requests or self._waiting_requests)
 
-    def _start_round(self) -> None:
+    def start_round(self) -> list[list[int]]:
+        """Start a round with the waiting requests. Returns its leases in batches; all but the last are full."""
+        if self._call.exchange.is_finished:
+            return []
         self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
         leases = list(dict.fromkeys(self._round_requests))
-        for offset in range(0, len(leases), MAX_LEASES_PER_COMMAND):
-            self._renew([leases[offset : offset + MAX_LEASES_PER_COMMAND]], monotonic())
+        offsets = range(0, len(leases), MAX_LEASES_PER_COMMAND)
+        return [leases[offset : offset + MAX_LEASES_PER_COMMAND] for offset in offsets]
 
-    def _renew(self, batches: list[list[int]], requested_at: float) -> None:
+    def renew(self, batches: list[list[int]], requested_at: float) -> None:
         """Renew batches of leases one after the other, with one operation each, until the first final error."""
         if batches and not self._call.exchange.is_finished:
             self._client.run(
                 _try_renewal(batches[0], requested_at),
                 partial(self._on_renewal, batches, requested_at),
-                partial(self._on_renewal_error, batches, requested_at),
+                partial(self.on_renewal_error, batches, requested_at),
             )
 
     def _on_renewal(self, batches: list[list[int]], requested_at: float, responses: Mapping[int, bytes]) -> None:
-        self._respond(responses)
-        self._renew(batches[1:], requested_at)
+        self.respond(responses)
+        self.renew(batches[1:], requested_at)
 
-    def _on_renewal_error(self, batches: list[list[int]], requested_at: float, error: EtcdError) -> None:
+    def on_renewal_error(self, batches: list[list[int]], requested_at: float, error: EtcdError) -> None:
+        """Retry, split or fail the first batch."""
         leases = batches[0]
         if error.code in _TRANSIENT_ERRORS:
-            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._renew, batches, requested_at)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.renew, batches, requested_at)
         elif error.code in _ERRORS_OF_ONE_LEASE and len(leases) > 1:
             # The requests before the offending lease must still succeed.
             middle = len(leases) // 2
-            self._renew([leases[:middle], leases[middle:], *batches[1:]], requested_at)
+            self.renew([leases[:middle], leases[middle:], *batches[1:]], requested_at)
         else:
-            self._respond({leases[0]: error})
+            self.respond({leases[0]: error})
 
-    def _respond(self, outcomes: Mapping[int, bytes | EtcdError]) -> None:
+    def respond(self, outcomes: Mapping[int, bytes | EtcdError]) -> None:
         """Record these outcomes, and respond to the requests that no longer wait for an earlier request."""
         self._outcomes.update(outcomes)
         requests, responses = self._round_requests, []
@@ -217,7 +277,7 @@ class KeepAlive:
             return
         self._outcomes.clear()
         if self._waiting_requests:
-            self._start_round()
+            self._schedule_round(self)
         elif self._is_half_closed:
             self._call.finish()
 
