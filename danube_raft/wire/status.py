@@ -260,7 +260,7 @@ class KvStatus(_SharedStatus, total=False):
     digest_difference: str
     """Human-readable text about diverged replicas; empty if the last comparison found none."""
     digest_pid: int
-    """ID of the process that is computing a state digest; 0 if there is none."""
+    """Process ID of the kv-server while it computes a state digest, otherwise 0."""
     digests: int
     """Number of state digests that this node has computed since it started."""
     digests_failed: int
@@ -278,7 +278,7 @@ class KvStatus(_SharedStatus, total=False):
     snapshot_bytes: int
     """Size of this node's latest snapshot file in bytes; 0 if it has none."""
     snapshot_pid: int
-    """ID of the process that is writing a snapshot; 0 if there is none."""
+    """Process ID of the kv-server while it writes or verifies a snapshot, otherwise 0."""
     snapshots_taken: int
     """Number of snapshots that this node has written since it started."""
     snapshots_failed: int

@@ -76,7 +76,7 @@ def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric
     yield _single_value_metric(
         "process_resident_memory_bytes",
         "gauge",
-        "Resident memory of the node's processes, in bytes.",
+        "Resident memory (PSS) of the supervisor and the processes that it monitors, in bytes.",
         resident_bytes,
     )
     if "requests" in native_metrics:
