@@ -188,7 +188,11 @@ class RevertedDiskSimulation:
         """Replace the nodes that exited with a conflict. Quorum loss needs `node recover`, which is not simulated."""
         hosts = list(self._fleet.nodes_by_endpoint.values())
         stopped_nodes = [node for node in hosts if node.removal_reason == HISTORY_CONFLICT_REASON]
-        if sum(node.is_ready and node.role.is_member for node in hosts) <= len(hosts) // 2:
+        members = [node for node in hosts if node.is_ready and node.role.is_member]
+        if not any(node.role.role == "leader" for node in members):
+            # A node with a new ID has no vote in the old configuration, which its replacement may still need.
+            members = [node for node in members if node.node_id <= self._initial_member_count]
+        if len(members) <= len(hosts) // 2:
             if not stopped_nodes:
                 raise Violation("no progress after the faults, although no node has reported a conflict")
             return

@@ -38,3 +38,11 @@ def test_simulation_detects_divergence_if_log_conflict_check_is_disabled(monkeyp
     monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
     with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):
         simulate_all_seeds()
+
+
+@pytest.mark.slow
+def test_quorum_loss_during_a_replacement_ends_the_scenario():
+    """Two of five nodes exit while the reverted node's new ID replaces its old one, so the old voters lack a quorum."""
+    simulation = RevertedDiskSimulation(680202)
+    simulation.run()
+    assert simulation.effects["history_conflicts"] == 2
