@@ -238,7 +238,7 @@ class KeepAlive:
         return [leases[offset : offset + MAX_LEASES_PER_COMMAND] for offset in offsets]
 
     def renew(self, batches: list[list[int]], requested_at: float) -> None:
-        """Renew batches of leases one after the other, with one operation each, until the first final error."""
+        """Renew batches of leases sequentially, with one operation each, until the first final error."""
         if batches and not self._call.exchange.is_finished:
             self._client.run(
                 _try_renewal(batches[0], requested_at),
