@@ -22,7 +22,10 @@ PURE_PYTHON_PROTOBUF = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
 """python-etcd3's generated classes are too old for protobuf's native implementation."""
 
 
-@pytest.mark.parametrize("name", CLIENTS)
+# Patroni runs the same script in the test with a password.
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.nightly] if name == "Patroni" else []) for name in CLIENTS]
+)
 def test_third_party_client_survives_node_failure(find_executable, cluster, name):
     command, *arguments = CLIENTS[name]
     leader = cluster.leader()

@@ -14,13 +14,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from optional_tools import require_tool
 from ports import free_ports
-from real_cluster import Guard
+from real_cluster import Guard, hold_for
 from real_node import START_S, embedded_node, until
+from seeds import is_long_run
+from warm_cli import run_warm
 
 import danube_raft_cli.migrate
 from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
-from danube_raft_cli.migrate import live_import
+from danube_raft_cli.migrate import lease_copy, live_import
 from danube_raft_cli.migrate.etcd_copy import KeyCopy
 from danube_raft_cli.migrate.etcd_server import EtcdMethod, EtcdRequestError, parse_server
 from danube_raft_cli.migrate.etcd_source import EtcdSource
@@ -173,7 +175,7 @@ def start_following(local_store):
 def run_import(node, etcd):
     command = [sys.executable, "-m", "danube_raft_cli", "import", "--from-etcd", etcd.address, "-o", "json"]
     variables = os.environ | etcd.variables | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}
-    result = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False)
+    result = run_warm(command, env=variables, timeout=120)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
 
@@ -427,14 +429,24 @@ def test_import_renews_stale_etcd_auth_token(start_etcd, transport, local_store,
 
 
 def test_import_copies_many_leases_with_short_ttl(start_etcd, local_store, start_following, monkeypatch):
-    """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
-    etcd = start_etcd()
+    """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them.
+
+    The copy takes longer than the TTL, and a renewal needs several commands.
+    """
+    etcd, lease_count = start_etcd(), 2_000 if is_long_run() else 160
+    if not is_long_run():
+        monkeypatch.setattr(lease_copy, "MAX_LEASES_PER_COMMAND", 50)
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(etcd.grant, range(1, 2_001)))
-    for lease in range(1, 2_001, 20):
+        list(pool.map(etcd.grant, range(1, lease_count + 1)))
+    for lease in range(1, lease_count + 1, 20):
         etcd.put(b"k/%d" % lease, lease=lease)
     ttl_s = etcd.lease_ttl_s
-    monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
+
+    def read_short_ttl_slowly(lease):
+        hold_for(7 * lease_copy.CONCURRENT_GRANTS / lease_count)
+        return min(5, ttl_s(lease))
+
+    monkeypatch.setattr(etcd, "lease_ttl_s", read_short_ttl_slowly)
     start_following(etcd).catch_up_and_verify()
-    assert [lease.ttl_ms for lease in local_store.lease_list()] == [5_000] * 2_000
-    assert local_store.count("k/") == 100
+    assert [lease.ttl_ms for lease in local_store.lease_list()] == [5_000] * lease_count
+    assert local_store.count("k/") == lease_count // 20

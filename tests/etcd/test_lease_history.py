@@ -12,6 +12,7 @@ import pytest
 from lease_history import LeaseHistory, LeaseRecord, Renewal, check_lease
 from real_cluster import RealCluster, hold_for
 from real_node import START_S, until
+from seeds import is_long_run
 
 from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
 from danube_raft.node.etcd import lease as lease_service
@@ -20,7 +21,7 @@ from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_client_isolation import error_reply
 from tests.etcd.test_port import REQUEST, FakeNodeCall, next_iteration, reply
 
-LEASES_PER_NODE = 4
+LEASES_PER_NODE = 4 if is_long_run() else 2
 TTL_S = 3
 RENEWAL_INTERVAL_S = 0.03
 PAUSE_S = 1.5

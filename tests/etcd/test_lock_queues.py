@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from authenticated_kv import AuthenticatedKv
 from line_counter import count_executed_lines
-from seeds import series
+from seeds import is_long_run, series
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_kv import put
 from stepped_node import ENVELOPE, SteppedNode
@@ -28,6 +28,7 @@ from danube_raft.wire.transactions import PutStep, TxnOp
 from tests.etcd.stepped_link import SteppedLink
 
 SETTLE_MS = 10
+LONG_QUEUE = 1_000 if is_long_run() else 150
 NAME = b"job"
 PREFIX = NAME + b"/"
 FIRST_LEASE = 0x1000
@@ -121,9 +122,9 @@ def count_lines_of_handovers(method, waiter_count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", JOIN_METHODS)
-def test_handover_costs_the_same_with_1000_waiters_as_with_10(method):
+def test_handover_costs_the_same_in_long_queue_as_in_short_queue(method):
     """The lines of the port's procedures and of all three nodes count."""
-    assert count_lines_of_handovers(method, 1_000) < 1.05 * count_lines_of_handovers(method, 10)
+    assert count_lines_of_handovers(method, LONG_QUEUE) < 1.05 * count_lines_of_handovers(method, 10)
 
 
 @pytest.mark.slow
@@ -138,7 +139,7 @@ def test_idle_waiter_costs_the_same_in_long_queue_as_in_short_queue():
         assert (len(contenders.acquired), contenders.errors) == (1, {})
         return line_count / waiter_count
 
-    assert 100 < count_lines_per_waiter(300) < 1.2 * count_lines_per_waiter(30)
+    assert 100 < count_lines_per_waiter(LONG_QUEUE) < 1.2 * count_lines_per_waiter(30)
 
 
 @pytest.mark.slow

@@ -217,6 +217,10 @@ def await_replicas(addresses):
         post_json(address, "kv/range", key="AA==")
 
 
+def is_linearizable(command):
+    return command.startswith(("get ", "put ", "del ", "txn ")) and "--consistency" not in command
+
+
 def run_all_commands(etcdctl, directory, cluster):
     """The output of every command."""
     results, lease = [], ""
@@ -224,7 +228,8 @@ def run_all_commands(etcdctl, directory, cluster):
         if command == "KILL THE LEADER":
             cluster.kill_leader()
             continue
-        await_replicas(cluster.addresses)
+        if not is_linearizable(command):
+            await_replicas(cluster.addresses)
         output = run_etcdctl(etcdctl, cluster.addresses, directory, command.replace("LEASE", lease))
         if command.startswith("lease grant"):
             lease = output.split()[1]

@@ -12,6 +12,7 @@ from peer_ca import EXPIRED, PeerCa
 from ports import free_ports
 from real_etcd_versions import etcd_program
 from real_node import until
+from seeds import sample
 
 from tests.etcd.calls import GrpcCall, JsonCall, start_call
 
@@ -154,12 +155,16 @@ class Server:
         self.tokens |= {name: self.log_in(label, name, certificate) for name in ("root", "app")}
         self.tokens["invalid"] = "invalid.1"
 
+    def _select_certificates(self, label, certificates):
+        uses_tls = self.urls[label].partition(":")[0].endswith("s")
+        return certificates if uses_tls else [None]
+
     def list_access(self, certificates):
         """The most privileged user as whom each kind of client can act, or None."""
         access = {}
-        for label, url in self.urls.items():
-            uses_tls = url.partition(":")[0].endswith("s")
-            for client in itertools.product([label], certificates if uses_tls else [None], self.tokens, TRANSPORTS):
+        for label in self.urls:
+            names = self._select_certificates(label, certificates)
+            for client in itertools.product([label], names, self.tokens, TRANSPORTS):
                 if client[2] is None or (client[1] not in BAD_CERTIFICATES and "metrics" not in label):
                     users = itertools.takewhile(
                         lambda user: self.is_admitted(*client, *IDENTIFYING_REQUESTS[user]),  # noqa: B023
@@ -168,13 +173,15 @@ class Server:
                     access[client] = [None, *users][-1]
         return access
 
-    def list_routes(self):
+    def list_routes(self, stride):
         """The HTTP routes that each kind of client can read."""
+        clients = [
+            (label, name) for label in self.urls for name in self._select_certificates(label, (None, "stranger"))
+        ]
+        hosts, paths = ("localhost", "other.test"), ("/health", "/metrics", "/version")
         return {
             (label, certificate, host, path)
-            for label, certificate, host, path in itertools.product(
-                self.urls, (None, "stranger"), ("localhost", "other.test"), ("/health", "/metrics", "/version")
-            )
+            for (label, certificate), host, path in sample(list(itertools.product(clients, hosts, paths)), stride)
             if self.endpoint(label, certificate).request(path, headers={"Host": host})[0] == 200
         }
 
@@ -206,7 +213,9 @@ def compare_access(ours, etcd, certificates):
     """Return the access of each client, after checking that it is the same in both servers."""
     access = etcd.list_access(certificates)
     assert set(ours.list_access(certificates).items()) ^ set(access.items()) == set()
-    assert ours.list_routes() == etcd.list_routes()
+    # Every route has been compared before authentication was enabled.
+    stride = 5 if "root" in ours.tokens else 1
+    assert ours.list_routes(stride) == etcd.list_routes(stride)
     assert not any(user for (label, *_), user in access.items() if "metrics" in label)
     return access
 
@@ -238,13 +247,24 @@ def test_client_cert_auth_with_mixed_urls_and_peer_certificates(ca, tmp_path_fac
         access = compare_access(ours, etcd, CERTIFICATES + BAD_CERTIFICATES)
         assert access["https", "app", None, "grpc"] == access["https", "root", "app", "grpc"] == "app"
         assert access["https", "root", None, "json"] is access["https", None, "root", "grpc"] is None
-        clients = [
-            *(("https", name, None, transport) for name in ("app", "stranger") for transport in TRANSPORTS),
-            *(("http", None, login, transport) for login in (None, "app", "invalid") for transport in TRANSPORTS),
+        main_clients = [
+            ("https", "stranger", None, "grpc"),
+            ("http", None, "app", "grpc"),
+            ("http", None, None, "grpc"),
+        ]
+        other_clients = [
+            ("https", "app", None, "grpc"),
+            ("http", None, "invalid", "grpc"),
+            *(("https", name, None, "json") for name in ("app", "stranger")),
+            *(("http", None, login, "json") for login in (None, "app", "invalid")),
+        ]
+        cases = [
+            *itertools.product(main_clients, REQUESTS),
+            *sample(list(itertools.product(other_clients, REQUESTS)), 7),
         ]
         differences = [
             (*client, *request, is_admitted)
-            for client, request in itertools.product(clients, REQUESTS)
+            for client, request in cases
             if (client[3], request[0]) != ("json", "Maintenance/Hash")  # It has no JSON path.
             and (is_admitted := ours.is_admitted(*client, *request)) != etcd.is_admitted(*client, *request)
         ]

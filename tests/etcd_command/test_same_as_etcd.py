@@ -11,7 +11,7 @@ from functools import cache
 
 import pytest
 from real_etcd_versions import ETCD_VERSIONS, etcd_program
-from seeds import series
+from seeds import is_long_run, series
 
 from danube_raft.errors import ConfigInvalid
 from danube_raft_cli.etcd_command import values
@@ -29,7 +29,7 @@ from danube_raft_cli.etcd_command.usage import format_help
 
 pytestmark = pytest.mark.process
 
-SEEDS = series(100, long=500)
+SEEDS = series(30, long=500)
 SAMPLES = {
     values.BOOL: ["true", "T", "0", "False", "tRUE", "yes", ""],
     values.UINT: ["7", "0", "010", "0x1F", "1_000", str((1 << 64) - 1), str(1 << 64), "08", "-1", "+1", "1k"],
@@ -78,6 +78,9 @@ def help_of(version):
 def defined_flags(version):
     """The flags of the table that this etcd defines. Its `--help` hides some of them and lists removed ones."""
     names = FLAGS.keys() - {"version"}
+    if not is_long_run():
+        # Each undefined flag costs a run of etcd, so this omits those that only other versions list.
+        names -= set().union(*map(listed_flags, map(help_of, ETCD_VERSIONS))) - listed_flags(help_of(version))
     while True:
         completed = run_etcd(version, ["--version", *(f"--{name}={valid_value(name)}" for name in sorted(names))])
         undefined = re.search(r"not defined: -(\S+)", completed.stdout)

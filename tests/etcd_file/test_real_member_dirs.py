@@ -26,6 +26,7 @@ from danube_raft.etcd_file.reader import read_meta_integer
 
 ROUND_COUNT = len(series(1, long=3))
 WRITES_PER_STOP = 40
+FAILURE_PAUSE_S = 0.2
 FLAGS = {
     "snapshot-count": 25,
     "heartbeat-interval": 30,
@@ -49,7 +50,8 @@ class Workload:
 
         def run_client(host):
             while not stop.is_set():
-                self._write_everything(host, next(self._numbers))
+                if not self._write_everything(host, next(self._numbers)):
+                    stop.wait(FAILURE_PAUSE_S)
 
         with ThreadPoolExecutor(3) as pool:
             clients = [pool.submit(run_client, self.hosts[number % len(self.hosts)]) for number in range(3)]
@@ -67,6 +69,7 @@ class Workload:
         return header
 
     def _write_everything(self, host, number):
+        """Returns whether the host still acknowledges writes."""
         name = f"n{number}"
         never = {"key": encode("absent"), "target": "VERSION", "version": 1}
         host.request("kv/txn", compare=[never], success=[{"request_put": {"key": encode("absent")}}])
@@ -79,6 +82,7 @@ class Workload:
         self._write(host, ("user", name), "auth/user/add", name=name, password="secret")
         if header := self._write(host, ("key", name), "kv/put", key=encode(name)):
             self._write(host, ("compacted", int(header["revision"])), "kv/compaction", revision=header["revision"])
+        return bool(header)
 
     def finish(self):
         """Wait for the requests in flight. The last entries are those for which etcd 3.4 stores no index."""

@@ -1,6 +1,7 @@
 """Hosts that run a real etcd or `danube-raft-etcd`, with the same flags and on the same data directory."""
 
 import base64
+import errno
 import os
 import signal
 import sys
@@ -14,17 +15,36 @@ from warm_cli import WarmProcess
 from tests.etcd.gateway import post_json
 
 DANUBE_RAFT = (sys.executable, "-m", "danube_raft_cli.etcd_command")
+BLOCK_BYTES = 64 << 10
 
 
 def encode(text):
     return base64.b64encode(text.encode()).decode()
 
 
+def _hash_file(path):
+    """The size, and the checksum of each block that is not all zeros. A WAL file of etcd is mostly a hole of 64 MB."""
+    checksums, offset = {}, 0
+    with path.open("rb", buffering=0) as file:
+        # Pages that are read ahead would no longer count as a hole.
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        try:
+            while True:
+                offset = file.seek(offset, os.SEEK_DATA) // BLOCK_BYTES * BLOCK_BYTES
+                block = os.pread(file.fileno(), BLOCK_BYTES, offset)
+                if block != bytes(len(block)):
+                    checksums[offset] = zlib.crc32(block)
+                offset += BLOCK_BYTES
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+    return path.stat().st_size, tuple(checksums.items())
+
+
 def hash_files(directory):
-    """The checksum of every file by relative path, and None for a directory. Each WAL file of etcd has 64 MB."""
+    """The checksums of every file by relative path, and None for a directory."""
     return {
-        str(path.relative_to(directory)): zlib.crc32(path.read_bytes()) if path.is_file() else None
-        for path in directory.rglob("*")
+        str(path.relative_to(directory)): _hash_file(path) if path.is_file() else None for path in directory.rglob("*")
     }
 
 

@@ -19,7 +19,11 @@ CHANGING_CALLS = ("open", "pwrite", "ftruncate", "mkdir", "rmdir", "replace", "u
 
 
 def read_image(path):
-    return {child.name: read_image(child) for child in sorted(path.iterdir())} if path.is_dir() else path.read_bytes()
+    """`path` is a `Path` or an `os.DirEntry`, which is several times faster."""
+    if path.is_dir():
+        return {child.name: read_image(child) for child in sorted(os.scandir(path), key=lambda child: child.name)}
+    with open(path, "rb", buffering=0) as file:  # noqa: PTH123
+        return file.read()
 
 
 def write_image(path, image):
@@ -101,5 +105,5 @@ class DirectoryRecorder:
 
     def _read_mixture(self, path):
         if path.is_dir():
-            return {child.name: self._read_mixture(child) for child in path.iterdir()}
+            return {child.name: self._read_mixture(child) for child in list(os.scandir(path))}
         return self._read_durable(self._inode(path))

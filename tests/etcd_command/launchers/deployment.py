@@ -9,12 +9,15 @@ import sys
 import uuid
 from pathlib import Path
 
+from etcd_member import OUR_COMMAND
 from ports import free_ports
-from real_cluster import Guard
+from real_cluster import Guard, hold_for
 from real_etcd_versions import etcd_program
 from real_node import START_S, until
+from warm_cli import STARTUP_VARIABLES, WarmProcess
 
 DANUBE_RAFT = Path(sys.executable).with_name("danube-raft-etcd")
+RETRY_PAUSE_S = 0.4
 
 
 class Host:
@@ -29,6 +32,8 @@ class Host:
         self.peer_url = f"{scheme}://{address}:{self.peer_port}"
         self.arguments, self.variables, self.etcdctl_options = [], {}, []
         self.process = None
+        self.is_warm = True
+        """Whether a fork of the command server stands in for the link while that points to danube-raft."""
         self._link, self._guard = link, guard
         self._etcdctl = etcd_program("3.7", "etcdctl")
         self._notifications = None
@@ -45,14 +50,17 @@ class Host:
         self.variables["NOTIFY_SOCKET"] = f"@{name}"
 
     def start(self):
+        command, environment = [self._link], {"PATH": os.defpath}
+        if self.is_warm and self._link.readlink() == DANUBE_RAFT:
+            command = OUR_COMMAND
+            environment |= {name: value for name, value in os.environ.items() if name.startswith(STARTUP_VARIABLES)}
         with (self.directory / "etcd.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [self._link, *self.arguments],
+            self.process = WarmProcess(
+                [*command, *self.arguments],
                 stdout=log,
                 stderr=log,
-                env={"PATH": os.defpath, **self.variables},
+                env=environment | self.variables,
                 cwd=self.directory,
-                start_new_session=True,
             )
         self._guard.watch(self.process.pid)
 
@@ -90,6 +98,8 @@ class Host:
 
         def attempt():
             completed = self._run_etcdctl(arguments)
+            if completed.returncode != 0:
+                hold_for(RETRY_PAUSE_S)
             return completed.returncode == 0 and completed
 
         return self.await_condition(attempt, f"etcdctl {' '.join(arguments)}").stdout

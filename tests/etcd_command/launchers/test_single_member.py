@@ -66,8 +66,11 @@ def test_systemd_unit_serves_as_soon_as_it_reports_ready(deployment):
         "ETCD_LISTEN_PEER_URLS": host.peer_url,
     }
     host.use_notify_socket()
+    # The first start runs the link itself, in an empty environment.
+    host.is_warm = False
     host.start()
     await_ready(host)
+    host.is_warm = True
     deployment.assert_restart_as_danube_raft_keeps_state(await_ready)
     host.process.terminate()
     assert host.process.wait(60) == 0

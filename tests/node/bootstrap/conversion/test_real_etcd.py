@@ -15,10 +15,12 @@ from converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_
 from peer_ca import PeerCa
 from real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
+from seeds import is_long_run
 from warm_cli import run_warm
 
 GUIDES = Path(__file__).parents[4] / "docs" / "guides"
 NEWEST = ETCD_VERSIONS[-1]
+CLUSTER_SIZE = 3 if is_long_run() else 2
 SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
     rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
     (GUIDES / "etcd-data.md").read_text() + (GUIDES / "upgrade.md").read_text(),
@@ -155,7 +157,7 @@ def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
 
 
 def test_cluster_converts_again_after_each_way_back(tmp_path):
-    with Hosts(tmp_path, 3) as hosts:
+    with Hosts(tmp_path, CLUSTER_SIZE) as hosts:
         states = write_and_stop(hosts)
         hosts[0].start(*DANUBE_RAFT)
         hosts[0].await_log("missing: m")
@@ -180,7 +182,7 @@ def test_cluster_converts_again_after_each_way_back(tmp_path):
         for host in hosts:
             run_guide_commands(RESTORE_SNAPSHOT, host)
         hosts.run(etcd_program(NEWEST))
-        assert [list(state[2:]) for state in hosts.read_states()] == [data] * 3
+        assert [list(state[2:]) for state in hosts.read_states()] == [data] * len(hosts)
 
 
 def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
@@ -194,9 +196,7 @@ def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
         files = hosts.hash_files()
         command = [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", host.data_dir]
         command += ["--raft-listen", host.peer_url.removeprefix("http://"), "--client-listen", host.address]
-        result = subprocess.run(
-            [*command, "--health-listen", ""], capture_output=True, text=True, timeout=START_S, check=False
-        )
+        result = run_warm([*command, "--health-listen", ""], timeout=START_S)
         assert (result.returncode, hosts.hash_files()) == (2, files)
         assert "stop etcd on all members and set convert_etcd_data" in result.stderr
         hosts.run(*DANUBE_RAFT)
@@ -205,7 +205,7 @@ def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
 
 
 def test_restored_snapshot_replaces_converted_store(tmp_path):
-    with Hosts(tmp_path, 3) as hosts:
+    with Hosts(tmp_path, CLUSTER_SIZE) as hosts:
         hosts.run(*DANUBE_RAFT)
         hosts[0].put("key", "saved")
         _, _, *data = hosts[0].read_state()
@@ -219,7 +219,7 @@ def test_restored_snapshot_replaces_converted_store(tmp_path):
         for host in hosts[1:]:
             run_guide_commands(RESTORE_SNAPSHOT, host)
         hosts.run(*DANUBE_RAFT)
-        assert [list(state[2:]) for state in hosts.read_states()] == [data] * 3
+        assert [list(state[2:]) for state in hosts.read_states()] == [data] * len(hosts)
 
 
 def test_learner_and_unstarted_and_wiped_members_keep_ids(tmp_path):
@@ -257,7 +257,7 @@ def test_unstarted_member_joins_after_conversion(tmp_path):
 
 
 def test_incomplete_data_is_rejected_on_every_node(tmp_path):
-    with Hosts(tmp_path, 3) as hosts:
+    with Hosts(tmp_path, CLUSTER_SIZE) as hosts:
         for host in hosts:
             host.flags["backend-batch-interval"] = "1h"
         hosts.run(etcd_program(NEWEST))

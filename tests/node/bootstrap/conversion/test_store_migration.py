@@ -98,7 +98,7 @@ def test_old_directory_opens_after_crash_at_any_step(node, monkeypatch, state, f
         patch.setattr("danube_raft.node.start._convert_etcd_data", lambda *_: True)
         assert node.convert()
     assert len(recorder.images) > 3
-    for image in sample(recorder.images, 2):
+    for image in sample(recorder.images, 4):
         assert can_etcd_start(old_image) or not can_etcd_start(image) or (file_system == NFS and "member" not in image)
         node.load(image)
         assert node.read_served_data() in (None, data)
