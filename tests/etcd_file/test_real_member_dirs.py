@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 from conversion_hosts import Hosts, encode
-from real_etcd_versions import OLDEST_AND_NEWEST, etcd_program
+from real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
 from seeds import series
 
@@ -25,6 +25,7 @@ from danube_raft.etcd_file.member_dir import inspect_member_dir
 from danube_raft.etcd_file.reader import read_meta_integer
 
 ROUND_COUNT = len(series(1, long=3))
+SHORT_CASES = ((ETCD_VERSIONS[0], 1), (ETCD_VERSIONS[-1], 1), (ETCD_VERSIONS[-1], 3))
 WRITES_PER_STOP = 40
 FAILURE_PAUSE_S = 0.2
 FLAGS = {
@@ -159,8 +160,13 @@ def kill_after_database_commit(workload):
     kill_at_once(workload.hosts)
 
 
-@pytest.mark.parametrize("member_count", [1, 3])
-@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+@pytest.mark.parametrize(
+    ("version", "member_count"),
+    [
+        pytest.param(*case, marks=[] if case in SHORT_CASES else [pytest.mark.nightly])
+        for case in itertools.product(ETCD_VERSIONS, (1, 3))
+    ],
+)
 def test_complete_database_holds_every_acknowledged_write(tmp_path, version, member_count):
     """The clean stop comes last, because it is the remedy for a refusal."""
     with Hosts(tmp_path, member_count) as hosts:

@@ -1,9 +1,10 @@
-"""Three systemd units with an environment file and one shared certificate, and a fourth that a role adds later."""
+"""Systemd units with an environment file and one shared certificate, and another that a role adds later."""
 
 import re
 
 import pytest
 from peer_ca import PeerCa
+from seeds import is_long_run
 
 pytestmark = pytest.mark.process
 
@@ -46,7 +47,7 @@ def await_unit(host):
 
 @pytest.mark.parametrize("deployment", ["new", pytest.param("swapped", marks=pytest.mark.nightly)], indirect=True)
 def test_role_adds_a_member_from_the_printed_variables(deployment, tmp_path):
-    *initial_hosts, added = hosts = [deployment.add_host("https") for _ in range(4)]
+    *initial_hosts, added = hosts = [deployment.add_host("https") for _ in range(4 if is_long_run() else 3)]
     names = ",".join(f"IP:{host.address}" for host in hosts)
     certificate = PeerCa(tmp_path / "ca").issue("etcd", f"{names},IP:127.0.0.1")
     for host in hosts:
