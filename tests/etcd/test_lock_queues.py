@@ -28,7 +28,7 @@ from danube_raft.wire.transactions import PutStep, TxnOp
 from tests.etcd.stepped_link import SteppedLink
 
 SETTLE_MS = 10
-LONG_QUEUE = 1_000 if is_long_run() else 150
+LONG_QUEUE = 1_000 if is_long_run() else 300
 NAME = b"job"
 PREFIX = NAME + b"/"
 FIRST_LEASE = 0x1000
@@ -124,7 +124,7 @@ def count_lines_of_handovers(method, waiter_count):
 @pytest.mark.parametrize("method", JOIN_METHODS)
 def test_handover_costs_the_same_in_long_queue_as_in_short_queue(method):
     """The lines of the port's procedures and of all three nodes count."""
-    assert count_lines_of_handovers(method, LONG_QUEUE) < 1.05 * count_lines_of_handovers(method, 10)
+    assert count_lines_of_handovers(method, LONG_QUEUE) < 1.01 * count_lines_of_handovers(method, 10)
 
 
 @pytest.mark.slow
