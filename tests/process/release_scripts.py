@@ -1,8 +1,9 @@
 """Runs scripts and the command line with an earlier release, and names the remedies that a release prints."""
 
 import os
-import subprocess
 import sys
+
+from warm_cli import run_warm
 
 REMEDY = "use the version that the other nodes run"
 DOWNGRADE_REMEDIES = (REMEDY, "start the version of danube-raft that wrote it, or a later one")
@@ -29,15 +30,12 @@ for line in sys.stdin.read().splitlines():
 
 def run_script(release, directory, script, *arguments, stdin="", **variables):
     """Run Python source with a release, and return its output. `stdin` is its standard input."""
-    result = subprocess.run(
+    result = run_warm(
         [sys.executable, "-c", script, *arguments],
         input=stdin,
         env=os.environ | release.variables | variables,
         cwd=directory,
-        capture_output=True,
-        text=True,
         timeout=180,
-        check=False,
     )
     assert result.returncode == 0, result.stderr
     return result.stdout

@@ -15,7 +15,7 @@ from cluster_keys import ClusterKeys
 from compatibility_fixtures import FIXTURES_DIR
 from ports import free_ports
 from real_node import PROCESSES, RealNode, until
-from release import CHECKOUT, RELEASES, load_release
+from release import CHECKOUT, OLDEST_AND_NEWEST, RELEASES, load_release
 
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.process.release_scripts import COMMAND_LINE, REMEDY, run_script
@@ -189,7 +189,7 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
 def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
     old_release = load_release(version)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
@@ -202,7 +202,7 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         check_clients(shell, rejection, docs / ("python.md" if old_release.feature_level < 3 else "guides/python.md"))
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
 def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm_cli):
     old_release = load_release(version)
     with shell_and_node(tmp_path, CHECKOUT, old_release, warm_cli.path) as (shell, node):

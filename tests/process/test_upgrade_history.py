@@ -17,9 +17,9 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 def test_history_of_rolling_upgrade_is_linearizable(tmp_path):
     old_release = load_release(LATEST_RELEASE)
     steps = []
-    with released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000) as cluster:
+    with released_cluster(tmp_path, old_release, snapshot_log_bytes=30_000 if is_long_run() else 10_000) as cluster:
         hold_level(cluster, old_release)
-        history = History("upgrade", cluster.endpoints, pause_s=TEST_PAUSE_S)
+        history = History("upgrade", cluster.endpoints, pause_s=TEST_PAUSE_S, short_timeout_pause_s=TEST_PAUSE_S)
 
         def run_step(change, *arguments):
             steps.append(SimpleNamespace(started_at=time.monotonic()))

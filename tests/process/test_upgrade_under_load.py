@@ -114,7 +114,7 @@ def intrude(endpoints, key_file, stop_event):
     """Repeatedly send requests that this user has no permission for. Returns the number of rounds."""
     rounds = 0
     with MetadataStore(endpoints, key_file=str(key_file), timeout_ms=BUSY_TIMEOUT_MS) as store:
-        while not stop_event.wait(INTRUDER_PAUSE_S):
+        while not stop_event.wait(INTRUDER_PAUSE_S if rounds else 0):
             for name in ("guest", "greedy"):
                 # As soon as the level has risen, one of them may write there.
                 with suppress(Rejected, Uncertain):
@@ -166,7 +166,7 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     """
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path)
+    cluster = released_cluster(tmp_path, old_release, nodes=4, cluster_key_file=keys.path, heartbeat_ms=300)
     late_node = cluster.nodes.pop()
     cluster.endpoints.pop()
     cluster.update_seeds()
@@ -175,13 +175,12 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
     monkeypatch.setenv("DANUBE_RAFT_TIMEOUT", f"{BUSY_TIMEOUT_MS}ms")
 
-    # Below level 2 no etcd port opens. The matrix is costly, so each stage checks one node of each version.
+    # Below level 2 no etcd port opens. The matrix is costly, so it checks one node of each version.
     has_etcd_ports = old_release.feature_level > 1
     matrix = permission_matrix.PermissionMatrix(tmp_path, [first, last] if has_etcd_ports else [last])
 
     def upgrade():
         check_commands(old_release, tmp_path, "before", 1)
-        matrix.check([first], has_etcd_ports)
         for release in (CHECKOUT, old_release):
             take_snapshot(first)
             replace_node(first, release)

@@ -207,11 +207,19 @@ class History:
     (`failover_clients`), and the only endpoint of another (`pinned_clients`), which keeps using it even during a
     partition. One more client rotates through the nodes. Two clients have a short timeout: one can fail over, and the
     other has a single endpoint. Only nodes that remain until the end may have dedicated clients. `permanent_endpoints`
-    lists them, and defaults to all nodes. `pause_s` is the pause of the clients with the long timeout. The others
-    must not sleep through an election.
+    lists them, and defaults to all nodes. `pause_s` is the pause of the clients with the long timeout. That of the
+    others, `short_timeout_pause_s`, must not let them sleep through an election.
     """
 
-    def __init__(self, name, endpoints, long_timeout_ms=LONG_TIMEOUT_MS, permanent_endpoints=None, pause_s=PAUSE_S):
+    def __init__(
+        self,
+        name,
+        endpoints,
+        long_timeout_ms=LONG_TIMEOUT_MS,
+        permanent_endpoints=None,
+        pause_s=PAUSE_S,
+        short_timeout_pause_s=PAUSE_S,
+    ):
         self._name = name
         self._endpoints = endpoints
         self._long_timeout_ms = long_timeout_ms
@@ -229,8 +237,10 @@ class History:
             for position, endpoint in enumerate(permanent_endpoints)
         ]
         self.short_timeout_clients = [
-            self._client("short-timeout failover client", endpoints, SHORT_TIMEOUT_MS),
-            self._client("short-timeout pinned client", permanent_endpoints[-1:], SHORT_TIMEOUT_MS),
+            self._client("short-timeout failover client", endpoints, SHORT_TIMEOUT_MS, pause_s=short_timeout_pause_s),
+            self._client(
+                "short-timeout pinned client", permanent_endpoints[-1:], SHORT_TIMEOUT_MS, pause_s=short_timeout_pause_s
+            ),
         ]
         rotating_client = self._client("rotating client", endpoints, pause_s=pause_s, rotating_endpoints=len(endpoints))
         self.recorders = [*self.failover_clients, *self.pinned_clients, rotating_client, *self.short_timeout_clients]

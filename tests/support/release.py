@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from warm_cli import WarmProcess
 
 from danube_raft import __version__
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -112,7 +113,15 @@ def pytest_configure(config):
 
 
 def load_release(version):
-    """A release that all tests of this run share, so that it is compiled once. Skips the test if it cannot run."""
+    """A release whose nodes and scripts start as forks of a server. Skips the test if it cannot run."""
+    release = _extract_once(version)
+    if WarmProcess.server:
+        WarmProcess.server.add_release(release.variables)
+    return release
+
+
+def _extract_once(version):
+    """All tests of this run share the files of a release, so that it is compiled once."""
     directory = Path(os.environ[DIRECTORY_VARIABLE])
     with (directory / f"{version}.json").open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
