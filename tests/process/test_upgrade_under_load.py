@@ -89,7 +89,7 @@ BUSY_TIMEOUT_MS = 30_000
 """The request timeout while nodes restart under load. An election on a busy machine can outlast the default."""
 INTRUDER_PAUSE_S = 3.0
 """The pause between two rounds of an intruder."""
-CLIENT_VARIABLES = {"UPGRADE_TIME_SCALE": "4", "UPGRADE_PAUSE_S": "0.05" if is_long_run() else "1.5"}
+CLIENT_VARIABLES = {"UPGRADE_TIME_SCALE": "4", "UPGRADE_PAUSE_S": "0.05" if is_long_run() else "2.5"}
 """The cost of the load grows with the duration of the test, and so with the load on the machine."""
 
 
