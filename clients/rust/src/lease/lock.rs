@@ -311,7 +311,8 @@ mod tests {
 
     #[test]
     fn waiters_are_the_same_keys_as_on_the_nodes() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/wire/lock_keys.txt");
+        let root = std::env::var("REPOSITORY_ROOT").unwrap_or_else(|_| "../..".to_owned());
+        let path = format!("{root}/tests/wire/lock_keys.txt");
         let table = std::fs::read_to_string(path).unwrap();
         for row in table.lines().filter(|row| !row.starts_with('#')) {
             let fields: Vec<&str> = row.split(' ').collect();

@@ -1,38 +1,69 @@
 //! Starts real danube-raft nodes for a test. The nodes exit with the test, even if it panics or is killed.
 //!
 //! The nodes of a cluster run as `danube-raft node start`. A single node runs in the threads of one process, which a
-//! client cannot tell apart, and which starts in a third of the CPU time.
+//! client cannot tell apart, and which needs less CPU time. Nodes and commands are forks of
+//! `tests/support/rust_launcher.py` in the repository, which imports the Python modules once.
 #![cfg_attr(not(feature = "migrate"), allow(dead_code))]
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{Shutdown, TcpListener};
 use std::ops::Range;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::Once;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use danube_raft_client::Client;
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
-const DANUBE_RAFT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/run");
-const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.venv/bin/python");
-/// Takes the options of `node start`.
-const NODE_IN_THREADS: &str = r#"
-import sys, threading, danube_raft
-options = (option.removeprefix("--").split("=", 1) for option in sys.argv[1:])
-danube_raft.Node(threads=True, **{name.replace("-", "_"): value for name, value in options}).start(600)
-threading.Event().wait()"#;
-/// Runs its arguments until stdin closes, which happens when the test exits. A frozen node is resumed first.
-const RUN_UNTIL_STDIN_CLOSES: &str = r#"
-"$@" & node=$!
-echo "$node"
-cat > /dev/null
-kill -CONT "$node" $(ps -o pid= --ppid "$node") 2> /dev/null
-kill "$node" 2> /dev/null
-wait "$node""#;
+/// The launcher and the path of its socket. It exits when its stdin closes, which happens when the tests exit.
+static LAUNCHER: LazyLock<(Child, String)> = LazyLock::new(|| {
+    // `scripts/rust` builds a copy of the crate, and names the repository in this variable.
+    let root = std::env::var("REPOSITORY_ROOT").unwrap_or_else(|_| {
+        let prepared = Command::new("../../scripts/run").arg("--version").output().unwrap();
+        assert!(prepared.status.success(), "{prepared:?}");
+        "../..".to_owned()
+    });
+    let root = Path::new(&root).canonicalize().unwrap();
+    let mut launcher = Command::new(root.join(".venv/bin/python"))
+        .arg("-P")
+        .arg(root.join("tests/support/rust_launcher.py"))
+        .env("DANUBE_RAFT_LOG_LEVEL", "warning")
+        .env_remove("PYTHONDONTWRITEBYTECODE")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let address = BufReader::new(launcher.stdout.take().unwrap()).lines().next();
+    (launcher, address.expect("the launcher has failed").unwrap())
+});
+
+/// A process that the launcher has started. The launcher describes the protocol.
+struct Fork(BufReader<UnixStream>);
+
+impl Fork {
+    /// Returns the process and its ID.
+    fn start(kind: &str, directory: &Path, log_path: &Path, arguments: &[&str]) -> (Fork, String) {
+        let header = [kind, directory.to_str().unwrap(), log_path.to_str().unwrap()];
+        let mut connection = UnixStream::connect(&LAUNCHER.1).unwrap();
+        writeln!(connection, "{}", [&header, arguments].concat().join("\0")).unwrap();
+        let mut fork = Fork(BufReader::new(connection));
+        let pid = fork.read_line();
+        (fork, pid)
+    }
+
+    /// Stops a node, or waits for a command. Returns the exit code.
+    fn finish(mut self) -> String {
+        self.0.get_ref().shutdown(Shutdown::Write).unwrap();
+        self.read_line()
+    }
+
+    fn read_line(&mut self) -> String {
+        (&mut self.0).lines().next().expect("the launcher has failed").unwrap()
+    }
+}
 
 /// The limit for a state that a cluster reaches asynchronously.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,45 +114,27 @@ fn ps(arguments: &[&str]) -> Vec<String> {
 
 /// Runs a `danube-raft` command in a directory, and asserts that it succeeds.
 pub fn danube_raft(directory: &Path, arguments: &[&str]) {
-    let outcome = Command::new(DANUBE_RAFT)
-        .args(arguments)
-        .current_dir(directory)
-        .output()
-        .unwrap();
-    assert!(
-        outcome.status.success(),
-        "{arguments:?}: {}",
-        String::from_utf8_lossy(&outcome.stderr)
-    );
+    let log = NamedTempFile::new().unwrap();
+    let exit_code = Fork::start("command", directory, log.path(), arguments).0.finish();
+    let stderr = std::fs::read_to_string(log.path()).unwrap();
+    assert_eq!(exit_code, "0", "{arguments:?}: {stderr}");
 }
 
 pub struct Node {
     pub endpoint: String,
-    command: &'static [&'static str],
+    kind: &'static str,
     arguments: Vec<String>,
     log_path: PathBuf,
-    shell: Option<Child>,
+    fork: Option<Fork>,
     /// The process ID of the supervisor. Its child processes exit with it.
     pid: String,
 }
 
 impl Node {
     fn start(&mut self) {
-        let log = File::options().create(true).append(true).open(&self.log_path).unwrap();
-        let mut shell = Command::new("sh")
-            .args(["-c", RUN_UNTIL_STDIN_CLOSES, "sh"])
-            .args(self.command)
-            .args(&self.arguments)
-            .env("DANUBE_RAFT_LOG_LEVEL", "warning")
-            .env_remove("PYTHONDONTWRITEBYTECODE")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
-        self.pid = lines.next().unwrap().unwrap();
-        self.shell = Some(shell);
+        let arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
+        let (fork, pid) = Fork::start(self.kind, self.log_path.parent().unwrap(), &self.log_path, &arguments);
+        (self.fork, self.pid) = (Some(fork), pid);
     }
 
     /// Kills the node without a shutdown, and waits until none of its processes can write to the data directory.
@@ -162,9 +175,8 @@ impl Node {
     }
 
     fn wait(&mut self) {
-        if let Some(mut shell) = self.shell.take() {
-            drop(shell.stdin.take());
-            shell.wait().unwrap();
+        if let Some(fork) = self.fork.take() {
+            fork.finish();
         }
     }
 }
@@ -207,13 +219,8 @@ impl Cluster {
 
     /// Starts nodes with additional command-line options.
     pub fn start_with(count: usize, options: &[&str]) -> Cluster {
-        static PREPARE_PYTHON: Once = Once::new();
         let directory = TempDir::new().unwrap();
-        PREPARE_PYTHON.call_once(|| danube_raft(directory.path(), &["--version"]));
-        let command: &[&str] = match count {
-            1 => &[PYTHON, "-P", "-c", NODE_IN_THREADS],
-            _ => &[DANUBE_RAFT, "node", "start"],
-        };
+        let kind = if count == 1 { "threads" } else { "processes" };
         let addresses: Vec<String> = (0..2 * count).map(|_| free_address()).collect();
         let (raft_addresses, client_addresses) = addresses.split_at(count);
         let mut nodes: Vec<Node> = (0..count)
@@ -232,10 +239,10 @@ impl Cluster {
                 let log_path = directory.path().join(format!("{index}.log"));
                 Node {
                     endpoint: client_addresses[index].clone(),
-                    command,
+                    kind,
                     arguments,
                     log_path,
-                    shell: None,
+                    fork: None,
                     pid: String::new(),
                 }
             })
@@ -254,10 +261,10 @@ impl Cluster {
         arguments[2] = format!("--client-listen={endpoint}");
         let mut node = Node {
             endpoint,
-            command: self.nodes[0].command,
+            kind: self.nodes[0].kind,
             arguments,
             log_path: self.directory.path().join(format!("{index}.log")),
-            shell: None,
+            fork: None,
             pid: String::new(),
         };
         node.start();
