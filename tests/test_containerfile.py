@@ -4,6 +4,7 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 
 - `python` and `pip` come from the test environment instead of the base image.
 - `pip` installs only this package. Build tools and dependencies are the installed ones, so nothing is downloaded.
+  It does not compile the modules, because the node needs only some of them.
 - etcd's image holds only two placeholders for its tools.
 - `chown` does nothing, and the node runs as the user who runs the tests.
 - 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
@@ -38,7 +39,7 @@ STEP_TIMEOUT_S = 600
 SHIMS = {
     "python": f'exec {sys.executable} "$@"',
     "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" '
-    "--no-deps --no-build-isolation --ignore-installed",
+    "--no-deps --no-build-isolation --ignore-installed --no-compile",
     "chown": "exit 0",
 }
 ETCD_IMAGE = "gcr.io/etcd-development/etcd:"

@@ -25,6 +25,9 @@ ROOT = Path(__file__).parent.parent
 STEP_TIMEOUT_S = 600.0
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
 OFFLINE_OPTIONS = ("--no-deps", "--no-build-isolation")
+BUILD = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check")
+OMITTED_FILES = (":!tests/*/*", ":!clients/rust/*/*")
+"""Most files of the repository. Their parent directories suffice to show that no package includes them."""
 AUTHOR = ("-c", "user.name=tests", "-c", "user.email=tests@localhost")
 FIXTURES = """
 def test_store_fixture_is_available(danube_store):
@@ -54,7 +57,7 @@ def checkout(tmp_path_factory):
     """A repository with the current files in one commit, plus a leftover from an old build."""
     clone = tmp_path_factory.mktemp("packages") / "checkout"
     listing = subprocess.run(
-        ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"),
+        ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *OMITTED_FILES),
         cwd=ROOT, capture_output=True, text=True, timeout=STEP_TIMEOUT_S, check=False,
     )  # fmt: skip
     if listing.returncode:
@@ -78,8 +81,8 @@ def checkout(tmp_path_factory):
 @pytest.fixture(scope="module")
 def wheels(checkout):
     """Two wheels: one built from the checkout, and one from the sdist."""
-    run(*PIP, "wheel", *OFFLINE_OPTIONS, "--wheel-dir", "direct", ".", cwd=checkout)
-    run(sys.executable, "-m", "build", "--no-isolation", "--outdir", "archived", ".", cwd=checkout)
+    run(*BUILD, "--wheel", "--outdir", "direct", ".", cwd=checkout)
+    run(*BUILD, "--outdir", "archived", ".", cwd=checkout)
     paths = [*checkout.glob("direct/*.whl"), *checkout.glob("archived/*.whl")]
     assert len(paths) == 2
     return paths
@@ -167,7 +170,8 @@ def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
             guard.close()
 
     (tmp_path / "test_it.py").write_text(FIXTURES)
-    assert "1 passed" in python("-m", "pytest", "-p", "no:cacheprovider", "test_it.py")
+    # tests/test_pytest_plugin.py covers assertion rewriting, which compiles the package once more.
+    assert "1 passed" in python("-m", "pytest", "--assert=plain", "-p", "no:cacheprovider", "test_it.py")
     completion_variables = {
         "COMP_WORDS": "danube-raft mem",
         "COMP_CWORD": "1",

@@ -33,6 +33,8 @@ from typing import NamedTuple
 import pytest
 from ports import free_ports
 from real_cluster import ClusterNode, Guard
+from seeds import is_long_run
+from warm_cli import WarmProcess, run_warm
 
 from danube_raft import errors
 from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_TIMEOUT_MS
@@ -48,6 +50,8 @@ PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT
 HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
 MAX_README_LINES = 200
 BIN = Path(sys.executable).parent
+CLI_MODULE = (sys.executable, "-m", "danube_raft_cli")
+"""Equivalent to `danube-raft`, and can start as a `WarmProcess`."""
 BOOTSTRAP_TIMEOUT_S = 60.0
 BLOCK_TIMEOUT_S = 300.0
 FETCH = """
@@ -92,7 +96,7 @@ class Shell:
         self._preamble = f"PATH={shlex.quote(str(warm_cli.path.parent))}:$PATH\n" if warm_cli else ""
         self._replacements = {
             **replacements,
-            "curl -s": shlex.join([sys.executable, "-c", FETCH]),
+            "curl -s": shlex.join([sys.executable, "-Sc", FETCH]),
             "/opt/danube-raft/bin/": f"{BIN}/",
             "scripts/": f"{ROOT}/scripts/",
         }
@@ -128,8 +132,9 @@ class Shell:
     @contextmanager
     def run_in_background(self, block, guard):
         """Start a command, wait for its first output, and stop it with SIGINT afterwards. It must exit with code 0."""
-        command = shlex.split(self.substitute(block.code), comments=True)
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
+        program, *arguments = shlex.split(self.substitute(block.code), comments=True)
+        command = [*(CLI_MODULE if program == "danube-raft" else [program]), *arguments]
+        process = WarmProcess(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
         guard.watch(process.pid)
         try:
             assert process.stdout.readline(), f"{block.location} ended"
@@ -154,8 +159,9 @@ class HostNode(ClusterNode):
         self.config_path.write_text(re.sub(r"host(\d):", rf"{network}.\1:", config))
         start = re.search(r"^ExecStart=(.*)$", code_by_language["ini"], re.MULTILINE)
         assert start
-        line = start[1].replace("/opt/danube-raft/bin", str(BIN))
-        self._command = shlex.split(line.replace("/etc/danube-raft.yaml", str(self.config_path)))
+        program, *arguments = shlex.split(start[1].replace("/etc/danube-raft.yaml", str(self.config_path)))
+        assert program == "/opt/danube-raft/bin/danube-raft"
+        self._command = [*CLI_MODULE, *arguments]
 
     def command(self, *arguments):
         """The unit's `ExecStart` command. `arguments` are ignored."""
@@ -177,7 +183,7 @@ def start_hosts(directory):
     with ExitStack() as stack:
         guard = Guard()
         stack.callback(guard.close)
-        subprocess.run([str(BIN / "danube-raft"), "key", "new"], cwd=directory, check=True, timeout=BLOCK_TIMEOUT_S)
+        run_warm([*CLI_MODULE, "key", "new"], cwd=directory, check=True, timeout=BLOCK_TIMEOUT_S)
         nodes = [HostNode(number, directory, network, guard) for number in (1, 2, 3)]
         for node in nodes:
             stack.callback(node.__exit__, None, None, None)
@@ -248,10 +254,11 @@ def test_guide_examples_run_and_print_documented_output(tmp_path, warm_cli):
 @pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.name)
 def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page, warm_cli):
     port = free_ports(9)[0]
-    # The default ports may be in use.
+    # The default ports may be in use. No command of these pages depends on the number of nodes.
+    start = f"cluster start --base-port {port}" + ("" if is_long_run() else " --nodes 1")
     replacements = {
-        "cluster start": f"cluster start --base-port {port}",
-        "scripts/run\n": f"scripts/run cluster start --base-port {port}\n",
+        "cluster start": start,
+        "scripts/run\n": f"scripts/run {start}\n",
         "7750": str(port),
     }
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}, warm_cli)

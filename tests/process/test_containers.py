@@ -6,10 +6,9 @@ Each pod is a node with the settings of the example, on a loopback address of it
 import json
 import os
 import shutil
-import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -19,6 +18,7 @@ import yaml
 from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from real_cluster import ClusterNode, Guard, has_voters
 from real_node import WAIT_S, until
+from warm_cli import CommandServer, run_warm
 
 from danube_raft import MetadataStore
 
@@ -92,9 +92,9 @@ def _await_all_ready(pods, hosts, step_name):
     print(f"{step_name}: {time.monotonic() - started_at:.1f} s")
 
 
-def _run_in_namespace(directory):
-    hosts, guard = set_up_namespaces(directory), Guard()
-    subprocess.run([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
+def _run_pods(directory, hosts):
+    guard = Guard()
+    run_warm([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
     pods = [Pod(number, directory, guard) for number in range(4)]
     initial_pods = pods[:3]
@@ -130,4 +130,5 @@ def _run_in_namespace(directory):
 
 
 if __name__ == "__main__":
-    _run_in_namespace(Path(sys.argv[1]))
+    with closing(CommandServer()) as server, server.forking():
+        _run_pods(Path(sys.argv[1]), set_up_namespaces(Path(sys.argv[1])))

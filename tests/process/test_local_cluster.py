@@ -15,6 +15,7 @@ from cluster_keys import ClusterKeys
 from ports import free_ports
 from real_cluster import Guard
 from real_node import WAIT_S, is_running, until
+from warm_cli import WarmProcess, run_warm
 
 from danube_raft import MetadataStore
 from danube_raft.config import load
@@ -34,13 +35,7 @@ class ClusterCommand:
 
     def __init__(self, directory, base_port, *extra_arguments):
         arguments = ("cluster", "start", "--data-dir", str(directory), "--base-port", str(base_port), *extra_arguments)
-        self.process = subprocess.Popen(
-            command(*arguments),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env=ENVIRONMENT,
-            process_group=0,
-        )
+        self.process = WarmProcess(command(*arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
         # If this process is killed, the supervisors exit because their pipes close.
         self._guard = Guard()
         self._guard.watch(self.process.pid)
@@ -75,9 +70,7 @@ def clusters_to_close():
 
 
 def run(*arguments):
-    return subprocess.run(
-        command(*arguments), capture_output=True, text=True, timeout=WAIT_S, check=False, env=ENVIRONMENT
-    )
+    return run_warm(command(*arguments), timeout=WAIT_S, env=ENVIRONMENT)
 
 
 def list_members(endpoint):
@@ -168,7 +161,7 @@ def test_cluster_start_fails_with_error_naming_the_occupied_port(tmp_path, clust
     with socket.socket() as occupant:
         occupant.bind(("127.0.0.1", base_port + 1))
         occupant.listen()
-        cluster = ClusterCommand(tmp_path / "c", base_port)
+        cluster = ClusterCommand(tmp_path / "c", base_port, "--nodes", "2")
         clusters_to_close.append(cluster)
         cluster.process.wait(WAIT_S)
     stderr = cluster.process.stderr.read().decode()
