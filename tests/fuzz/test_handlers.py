@@ -1,4 +1,4 @@
-"""Sends 10^5 fuzzer inputs to the handlers of a whole node, without sockets.
+"""Sends fuzzer inputs to the handlers of a whole node, without sockets.
 
 Whatever it receives, the node must keep serving an ordinary client and keep its term and members, and another replica
 must reach the same state.
@@ -8,7 +8,7 @@ import time
 
 import pytest
 from kv_driver import dump
-from seeds import series
+from seeds import is_long_run, series
 from stepped_node import CLUSTER_ID, NODE_ID, SteppedNode
 
 from danube_raft.kv.machine import Machine
@@ -21,12 +21,12 @@ from tests.fuzz.inputs import KINDS, PEER_PORT, ClusterInfo, InputGenerator
 
 pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
 
-INPUT_COUNT = 25_000
+INPUT_COUNT = 25_000 if is_long_run() else 7_000
 INPUTS_PER_ITERATION = 20
 """The number of inputs that arrive in one event-loop iteration."""
 ITERATIONS_PER_CONNECTION = 50
 """After this many iterations, the fuzzer disconnects and an ordinary client checks the node."""
-FLOOD_BODY_COUNT = 50
+FLOOD_BODY_COUNT = 50 if is_long_run() else 25
 MAX_ITERATIONS_TO_RESPOND = 20
 """An ordinary write must get its response within this many iterations of each process."""
 MAX_ITERATION_CPU_S = 1.0

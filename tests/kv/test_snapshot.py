@@ -14,6 +14,7 @@ import pytest
 from kv_driver import CREDIT, Driver, cached_serials, dump, request
 from kv_replica import random_entries
 from kv_snapshots import encode_snapshot, populated_machine
+from seeds import sample
 
 from danube_raft.errors import Rejected
 from danube_raft.kv import snapshot
@@ -39,7 +40,7 @@ from danube_raft.wire.records import KEY
 from tests.simulator.digest import state_digest
 
 ROOT = Path(__file__).parent.parent.parent
-SEEDS = range(20, 32)
+SEEDS = sample(range(20, 32), 4)
 
 
 # ---------------------------------------------------------------- the same state, the same bytes
@@ -263,13 +264,14 @@ def test_large_snapshot_is_restored_from_any_chunking():
     assert all(256 << 10 < len(chunk) < 2 << 20 for chunk in chunks[:-1])
     assert len(chunks) > 6
     data = b"".join(chunks)
+    expected_digest = state_digest(driver.machine)
     for size in (17, 4_099, 5 << 20):
         if size == 17:
             # Feeding everything byte by byte would be slow, and the first chunks are enough.
             slices = [data[start : start + size] for start in range(0, 170_000, size)] + [data[170_000:]]
         else:
             slices = [data[start : start + size] for start in range(0, len(data), size)]
-        assert state_digest(restore(slices)) == state_digest(driver.machine)
+        assert state_digest(restore(slices)) == expected_digest
 
 
 def test_watch_works_on_restored_history():

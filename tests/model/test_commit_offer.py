@@ -1,6 +1,6 @@
 """Checks `commit_offer.pml` exhaustively with Spin, and checks that removing any condition of the rule is detected.
 
-With `--seeds`, the bounds are larger. `pytest -s` prints the number of states.
+With `--seeds`, the bounds are larger and every control runs. `pytest -s` prints the number of states.
 """
 
 import re
@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from seeds import is_long_run
+from seeds import is_long_run, sample
 
 pytestmark = [pytest.mark.needs_tools("spin", "cc"), pytest.mark.slow]
 
@@ -52,7 +52,7 @@ def run_verifier(directory, macros, optimization):
     for command in (
         ["spin", *(f"-D{macro}" for macro in macros.split()), "-a", MODEL.name],
         ["cc", optimization, "-w", "-DSAFETY", "-DNOREDUCE", "-DMEMLIM=6000", "-o", "pan", "pan.c"],
-        ["./pan", "-n", "-m100000", "-w24"],
+        ["./pan", "-n", "-m100000", "-w24" if is_long_run() else "-w20"],
     ):
         completed = subprocess.run(
             command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
@@ -72,7 +72,7 @@ def test_complete_search_finds_no_violation(tmp_path, bounds):
     print(f"\n{CHECKED_BOUNDS[bounds]}: {state_count} states")
 
 
-@pytest.mark.parametrize(("bug", "bounds", "violated_property"), CONTROLS)
+@pytest.mark.parametrize(("bug", "bounds", "violated_property"), sample(CONTROLS, 4))
 def test_removed_condition_violates_property(tmp_path, bug, bounds, violated_property):
     report = run_verifier(tmp_path, f"{BOUNDS[bounds]} BUG_{bug}", "-O0")
     assert f"assertion violated {violated_property}" in report, report

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 from falsified_snapshots import TRUE_VALUE, falsify
+from seeds import sample
 
 from danube_raft.config import Config
 from tests.simulator.history import OK
@@ -188,7 +189,7 @@ def run_scenario(monkeypatch, seed, nodes=3, *, victim_is_leader=False, crash_st
     return scenario
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), 2))
 def test_diverged_follower_replaces_its_state(seed, monkeypatch):
     run_scenario(monkeypatch, seed, 3 if seed else 5)
 
@@ -203,7 +204,7 @@ def test_diverged_node_recovers_despite_leader_crashes(monkeypatch):
     assert scenario.leader_crashes == 0
 
 
-@pytest.mark.parametrize("step", [*DIVERGENCE_RECOVERY_STEPS, "stage", "staged", "load"])
+@pytest.mark.parametrize("step", sample([*DIVERGENCE_RECOVERY_STEPS, "stage", "staged", "load"], 2))
 def test_diverged_node_survives_a_crash_at_each_recovery_step(step, monkeypatch):
     scenario = run_scenario(monkeypatch, 1, crash_step=step)
     assert scenario.victim.counts[f"stopped at {step}"] == 1

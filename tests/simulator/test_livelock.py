@@ -4,14 +4,13 @@ behind.
 Without these limits, a run that finds an infinite loop would hang without reporting its seed.
 """
 
-import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+from real_node import until
 
 from tests.simulator.livelock import cpu_time_limit
 from tests.simulator.run import Failure, run_seed
@@ -47,11 +46,12 @@ class HungSimulation(Simulation):
 @pytest.mark.parametrize(
     ("simulation_class", "signature", "limit_s"),
     # A livelock is detected by its event count, so its CPU time limit must not expire first.
-    [(LivelockedSimulation, "Livelock: events", 30.0), (HungSimulation, "EventTimeout: one event", 0.5)],
+    [(LivelockedSimulation, "Livelock: events", 30.0), (HungSimulation, "EventTimeout: one event", 0.2)],
 )
 def test_livelock_or_hang_is_reported_as_a_failure(simulation_class, signature, limit_s, monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", simulation_class)
     monkeypatch.setattr("tests.simulator.run.CPU_LIMIT_S", limit_s)
+    monkeypatch.setattr("tests.simulator.schedule.MAX_EVENTS_PER_SECOND", 30_000)
     monkeypatch.setattr("tests.simulator.shrink.SHRINK_TIME_LIMIT_S", 5.0)
     failure = run_seed(Options(1, 3, 0.5))
     assert isinstance(failure, Failure)
@@ -79,23 +79,16 @@ def child_pids(pid):
     return [int(pid_text) for pid_text in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def eventually(is_condition_met):
-    deadline = time.monotonic() + 300.0
-    while not is_condition_met():
-        assert time.monotonic() < deadline
-        os.sched_yield()
-
-
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
 def test_simulator_workers_exit_when_their_parent_is_killed(signal_number):
     """Orphaned workers would keep using CPU until their simulations finish."""
     arguments = [sys.executable, "-m", "tests.simulator", "--seeds", "2", "--seconds", "20000"]
     with subprocess.Popen(arguments, cwd=ROOT, stdout=subprocess.DEVNULL) as parent:
-        eventually(lambda: len(child_pids(parent.pid)) == 2)
+        until(lambda: len(child_pids(parent.pid)) == 2, "the workers to start", 300.0)
         workers = child_pids(parent.pid)
         parent.send_signal(signal_number)
         parent.wait(300.0)
-    eventually(lambda: not any(is_running(worker) for worker in workers))
+    until(lambda: not any(is_running(worker) for worker in workers), "the workers to exit", 300.0)
 
 
 def is_running(pid):

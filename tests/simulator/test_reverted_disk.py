@@ -10,11 +10,13 @@ from tests.simulator.reverted_disk import EFFECTS, RevertedDiskSimulation
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SEEDS = range(10)
+DIVERGING_SEED = 5
+"""A seed that needs the history check. It runs first, and the other seeds run only if it no longer does."""
 
 
-def simulate_all_seeds():
+def simulate_seeds(seeds):
     coverage_counts = Counter()
-    for seed in SEEDS:
+    for seed in seeds:
         simulation = RevertedDiskSimulation(seed)
         simulation.run()
         coverage_counts += simulation.effects
@@ -24,7 +26,7 @@ def simulate_all_seeds():
 @pytest.mark.nightly
 def test_disk_rollback_never_merges_diverged_raft_logs():
     """`test_simulation.py` runs a short series, because every third seed also reverts a disk."""
-    effects = simulate_all_seeds()
+    effects = simulate_seeds(SEEDS)
     assert [name for name in EFFECTS if not effects[name]] == []
 
 
@@ -37,7 +39,7 @@ def test_reverted_node_keeps_committed_writes_under_its_new_node_id(seed):
 def test_simulation_detects_divergence_if_log_conflict_check_is_disabled(monkeypatch):
     monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
     with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):
-        simulate_all_seeds()
+        simulate_seeds([DIVERGING_SEED, *SEEDS])
 
 
 @pytest.mark.slow

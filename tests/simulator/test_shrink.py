@@ -65,6 +65,7 @@ def test_shrunk_simulation_reproduces_the_failure(monkeypatch):
     (injected,) = shrunk.faults
     assert injected.fault.kind == "crash"
     assert isinstance(run_seed(shrunk.options), Failure)
+    monkeypatch.setattr("tests.simulator.shrink.shrink", lambda _: shrunk)
     text = format_failure(failure)
     assert "seed 11 FAILED: AssertionError in test_shrink._check_history" in text
     assert f"shrunk from {len(failure.faults)} to 1 faults" in text

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from danube_raft.config import Config
+from tests.simulator.__main__ import main
 from tests.simulator.checks.facts import Violation
 from tests.simulator.run import (
     FAULT_COVERAGE_COUNTERS,
@@ -31,10 +32,10 @@ from tests.simulator.settings import MAX_NODES, Options, Settings, choose_settin
 from tests.simulator.simulation import Simulation
 
 ROOT = Path(__file__).parent.parent.parent
-SHORT_SERIES = (122, 154, 222, 280)
-"""Seeds that together run every optional workload, with few requests."""
-CHEAP_SEED = 11
-"""Its clients send few requests, and so do those of the next seed."""
+SHORT_SERIES = (9190, 9339)
+"""Seeds that together run every optional workload and a disk revert, with few requests."""
+CHEAP_SEED = 14431
+"""With `--nodes 1`, this seed and the next send few requests and run no costly workload."""
 COMMAND_TIMEOUT_S = 900
 """16 seeds take under a minute beside other tests, and five times that beside another simulation."""
 
@@ -74,37 +75,6 @@ def test_first_16_seeds_pass_and_exercise_most_fault_types():
     effect_counts = result.stdout.partition("effects: ")[2].strip().split(", ")
     missing = set(FAULT_COVERAGE_COUNTERS) - {text.rpartition(" ")[0] for text in effect_counts}
     assert len(missing) <= 3, missing
-
-
-TRACE_DIGEST_SCRIPT = """
-from tests.simulator.run import simulate
-from tests.simulator.settings import Options
-for seed in (6, 9):
-    report = simulate(Options(seed, 3, 5.0))
-    print(seed, report.trace_digest, report.effects["prefixes_deleted"])
-"""
-
-
-@pytest.mark.slow
-def test_trace_is_independent_of_the_hash_seed():
-    """Failures must be reproducible, and simulated replicas share one hash seed, which real replicas do not.
-
-    The seeds include a prefix delete, because the order of its keys is where hash order would show.
-    """
-    outputs = []
-    for hash_seed in ("1", "4711"):
-        result = subprocess.run(
-            [sys.executable, "-c", TRACE_DIGEST_SCRIPT],
-            cwd=ROOT,
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_TIMEOUT_S,
-            check=True,
-        )
-        outputs.append(result.stdout)
-    assert outputs[0] == outputs[1]
-    assert any(int(line.split()[2]) for line in outputs[0].splitlines())
 
 
 @pytest.mark.nightly
@@ -175,18 +145,25 @@ class AlwaysFailing(Simulation):
 def test_failure_includes_the_replay_command(monkeypatch):
     monkeypatch.setattr("tests.simulator.run.Simulation", AlwaysFailing)
     with pytest.raises(AssertionError, match="planted") as caught:
-        simulate(Options(9, 1, 2.0))
+        simulate(Options(CHEAP_SEED, 1, 2.0))
     (note,) = caught.value.__notes__
     assert "the last events:" in note
-    assert note.endswith("replay with: scripts/simulate --seed 9 --nodes 1 --seconds 2 --trace")
+    assert note.endswith(f"replay with: scripts/simulate --seed {CHEAP_SEED} --nodes 1 --seconds 2 --trace")
 
 
 @pytest.mark.slow
-def test_replay_command_reproduces_the_trace():
-    options = Options(9, 3, 3.0)
-    command_args = replay_command(options).split()
-    assert command_args[0] == "scripts/simulate"
-    assert simulate(options).trace_digest in run_command(*command_args[1:]).stdout
+def test_replay_command_reproduces_the_trace_with_another_hash_seed():
+    """Failures must be reproducible, and simulated replicas share one hash seed, which real replicas do not.
+
+    The run includes a prefix delete, because the order of its keys is where hash order would show.
+    """
+    options = Options(9, 3, 5.0)
+    report = simulate(options)
+    assert report.effects["prefixes_deleted"]
+    command, *arguments = replay_command(options).split()
+    assert command == "scripts/simulate"
+    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    assert report.trace_digest in run_command(*arguments, PYTHONHASHSEED=hash_seed).stdout
 
 
 @pytest.mark.parametrize("nodes", range(1, MAX_NODES + 1))
@@ -201,7 +178,7 @@ def test_coverage_check_requires_only_faults_possible_at_cluster_size(nodes):
 
 @pytest.mark.slow
 def test_keep_going_option_lists_all_failed_seeds():
-    result = run_command("--seed", str(CHEAP_SEED), "--seeds", "2", "--seconds", "0.01", "--nodes", "3", "--keep-going")
+    result = run_command("--seed", str(CHEAP_SEED), "--seeds", "2", "--seconds", "0.01", "--nodes", "1", "--keep-going")
     assert result.returncode == 1
     match = re.search(r"FAILED: seeds \[(.*)\]", result.stdout)
     assert sorted(match[1].split(", ")) == [str(CHEAP_SEED), str(CHEAP_SEED + 1)]
@@ -209,13 +186,13 @@ def test_keep_going_option_lists_all_failed_seeds():
 
 @pytest.mark.slow
 def test_minutes_option_limits_the_run_time():
-    result = run_command("--seed", str(CHEAP_SEED), "--minutes", "0.005", "--seconds", "4", "--nodes", "1")
+    result = run_command("--seed", str(CHEAP_SEED), "--minutes", "0.001", "--seconds", "4", "--nodes", "1")
     assert result.returncode == 0, result.stdout + result.stderr
     seed_count = int(re.search(rf"(\d+) seeds from {CHEAP_SEED}", result.stdout)[1])
     assert 1 <= seed_count < 1_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--nodes", "9"), ("--faults", "1", "--seeds", "2")])
 def test_usage_error_exits_with_2(arguments):
-    assert run_command(*arguments).returncode == 2
+    with pytest.raises(SystemExit, match=r"^2$"):
+        main(arguments)

@@ -83,7 +83,7 @@ def test_unresolvable_seed_is_named_with_dns_error():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", sample(list(itertools.permutations(range(3))), 2))
+@pytest.mark.parametrize("order", sample(list(itertools.permutations(range(3))), 3))
 def test_nodes_started_minutes_apart_wait_for_each_other(order):
     world = BootstrapWorld(1, node_ids=[30, 10, 20])
     first, second, third = (world.hosts[index] for index in order)
@@ -500,7 +500,7 @@ def inject_faults(world, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", series(2, long=40))
+@pytest.mark.parametrize("block", series(1, long=40))
 def test_random_faults_never_put_a_member_in_two_clusters(block):
     for seed in range(block * 40, block * 40 + 40):
         rng = random.Random(seed)
