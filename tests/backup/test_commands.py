@@ -297,8 +297,10 @@ def test_scheduled_backups_survive_failures_of_s3_and_worker(s3, run, key_files,
         # The exit code of `doctor` depends on the speed of the disk.
         doctor = "doctor", "--endpoints", node.endpoint
         until(lambda: "Connection refused" in node.run(*doctor).stdout, "doctor to report it")
+        backup_count = node.count_in_log("written and verified")
         s3.ensure_gateway()
-        until(lambda: "the latest backup is" in node.run(*doctor).stdout, "the next backup")
+        until(lambda: node.count_in_log("written and verified") > backup_count, "the next backup")
+        until(lambda: "the latest backup is" in node.run(*doctor).stdout, "doctor to report the backup")
 
         until(lambda: find_worker(node), "the backup process").kill()
         until(lambda: node.count_in_log("the backup process terminated: killed by signal 9"), "the crash report")

@@ -10,10 +10,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from seeds import is_long_run
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 900
-SAMPLE = 9
+SAMPLE = 9 if is_long_run() else 27
 """The sampling interval over files and kinds of corruption. The script tests all of them, several times."""
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 10)

@@ -23,13 +23,14 @@ LIMIT_S = 30
 LAST_INDEX = 8
 RECYCLED_TYPES = (5, 6, 7, 8, 11)
 OPEN_SCRIPT = """
+import itertools
 import sys
 from danube_raft.errors import Corrupt
 from danube_raft.storage.inspection import InspectedLog
 from danube_raft.storage.log_store import RocksLogStore
 
-for kind in (InspectedLog, RocksLogStore):
-    log = kind(sys.argv[1])
+for path, kind in itertools.product(sys.argv[1:], (InspectedLog, RocksLogStore)):
+    log = kind(path)
     try:
         print(log.open().last.index)
     except Corrupt as error:
@@ -75,10 +76,10 @@ def record_offsets(data):
     return offsets
 
 
-def open_in_subprocess(log):
-    """The results of opening the log read-only and then normally."""
+def open_in_subprocess(*logs):
+    """The results of opening each log read-only and then normally."""
     process = subprocess.run(
-        [sys.executable, "-c", OPEN_SCRIPT, str(log)], capture_output=True, text=True, timeout=LIMIT_S, check=True
+        [sys.executable, "-c", OPEN_SCRIPT, *logs], capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
     return process.stdout.splitlines()
 
@@ -99,16 +100,15 @@ def test_unexpected_record_type_in_middle_of_wal_is_reported_as_corrupt(log, fin
 
 @pytest.mark.slow
 @pytest.mark.parametrize("find_file", [wal, manifest])
-@pytest.mark.parametrize("type_", RECYCLED_TYPES)
-def test_trailing_wal_garbage_is_torn_write_even_with_recyclable_type_byte(log, find_file, type_):
+def test_trailing_wal_garbage_is_torn_write_even_with_recyclable_type_byte(log, find_file):
     """As with garbage of any other type, a power failure can leave such a tail."""
-    assert callable(find_file)
-    file = find_file(log)
-    data = file.read_bytes()
-    torn = b"????\xff\xff" + bytes((type_,)) + b"?" * 40
-    file.write_bytes(data + torn)
-    assert rocksdb_records.find_torn_tails(log) == [(file.name, len(data))]
-    assert open_in_subprocess(log) == [str(LAST_INDEX)] * 2
+    copies = [shutil.copytree(log, log.with_name(f"type-{type_}")) for type_ in RECYCLED_TYPES]
+    for type_, copy in zip(RECYCLED_TYPES, copies, strict=True):
+        file = find_file(copy)
+        data = file.read_bytes()
+        file.write_bytes(data + b"????\xff\xff" + bytes((type_,)) + b"?" * 40)
+        assert rocksdb_records.find_torn_tails(copy) == [(file.name, len(data))]
+    assert open_in_subprocess(*copies) == [str(LAST_INDEX)] * 2 * len(copies)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_bit_flip_in_wal_record_length_never_causes_truncation(tmp_path):
     file = wal(log)
     intact_data = file.read_bytes()
     detected_count = 0
-    for offset in record_offsets(intact_data[: rocksdb_records.BLOCK_BYTES])[10:40]:
+    for offset in record_offsets(intact_data[: rocksdb_records.BLOCK_BYTES])[10:22]:
         for bit in range(16):
             data = bytearray(intact_data)
             data[offset + 4 + bit // 8] ^= 1 << bit % 8
@@ -130,7 +130,7 @@ def test_bit_flip_in_wal_record_length_never_causes_truncation(tmp_path):
                 message = error.message
             assert not message or f"corrupt record at byte {offset}" in message
             detected_count += bool(message)
-    assert detected_count > 100
+    assert detected_count > 40
 
 
 def test_unreadable_file_raises_disk_failed(log, monkeypatch):

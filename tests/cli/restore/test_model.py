@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 from real_node import embedded_node, until
 from restore_model import TTL_S, Model, contents
-from seeds import series
+from seeds import is_long_run, series
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
@@ -23,6 +23,8 @@ from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 
 STEPS = 100
+SHORT_STEPS_BY_SEED = {0: STEPS, 1: 85, 2: 10, 3: 70, 5: 30}
+"""The short series stops each seed soon after the step at which it catches its last mutant."""
 KEYS = (b"/a/1", b"/a/2", b"/a/2/x", "/a/ü".encode(), b"/b/1", b"/b/2")
 PREFIXES = (b"/", b"/", b"/a/", b"/b/")
 TTL_MS = 1_000 * TTL_S
@@ -53,7 +55,7 @@ class Scenario:
         self.resources, self.migration_count = ExitStack(), 0
         self._run, self._directory, self._monkeypatch, self._numbers = run, directory, monkeypatch, count(1)
 
-    def run_steps(self):
+    def run_steps(self, step_count):
         for _ in range(8):
             self.model.write(self._random_changes())
         self.migrate()
@@ -61,7 +63,7 @@ class Scenario:
             self.transact: 7, self.put_with_ttl: 5, self.grant: 2, self.end_lease: 1, self.lock: 1, self.compact: 0.5,
             self.migrate: 1, self.save_backup: 0.5, self.restore: 5, self.export: 1, self.history: 0.5, self.read: 1,
         }  # fmt: skip
-        for step in self.rng.choices(list(weights), list(weights.values()), k=STEPS):
+        for step in self.rng.choices(list(weights), list(weights.values()), k=STEPS)[:step_count]:
             step()
             self._check_state()
         self.restore_beyond_history()
@@ -309,9 +311,9 @@ class Scenario:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", series([0, 1, 2, 3, 5], long=40))
+@pytest.mark.parametrize("seed", series(list(SHORT_STEPS_BY_SEED), long=40))
 def test_restore_history_and_export_commands_match_reference_model(run, tmp_path, monkeypatch, seed):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     scenario = Scenario(seed, run, tmp_path, monkeypatch)
     with scenario.resources:
-        scenario.run_steps()
+        scenario.run_steps(STEPS if is_long_run() else SHORT_STEPS_BY_SEED[seed])

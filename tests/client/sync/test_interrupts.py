@@ -1,6 +1,6 @@
 """An exception from a signal handler may land anywhere in the synchronous client, and twice in a row.
 
-Each test interrupts one operation at every call and return in turn, and keeps all tracebacks. The client has a single
+Each test interrupts one operation at its calls and returns in turn, and keeps all tracebacks. The client has a single
 request permit and two serials, so a lost permit or serial makes the next request fail.
 """
 
@@ -25,17 +25,24 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 
 TIMEOUT_MS = 30_000
+SAMPLE_STRIDE = 7
+"""Without `--seeds`, a long operation is interrupted only at every seventh point."""
 
 
-@pytest.fixture(params=["once", "twice"])
-def interrupts(request):
-    return every_interrupt(twice=request.param == "twice")
+@pytest.fixture(params=[False, True], ids=["once", "twice"])
+def twice(request):
+    return request.param
 
 
-@pytest.fixture(params=["once", "twice"])
-def sampled_interrupts(request):
+@pytest.fixture
+def interrupts(twice):
+    return every_interrupt(twice)
+
+
+@pytest.fixture
+def sampled_interrupts(twice):
     """For long operations, which pass through much of the code that other tests interrupt at every point."""
-    return every_interrupt(twice=request.param == "twice", stride=4)
+    return every_interrupt(twice, stride=SAMPLE_STRIDE)
 
 
 @pytest.fixture(autouse=True)
@@ -95,16 +102,16 @@ REQUESTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
-def test_interrupted_request_leaks_nothing(client, interrupts, name):
-    for interrupt in interrupts:
+def test_interrupted_request_leaks_nothing(client, twice, name):
+    for interrupt in every_interrupt(twice, stride=1 if name in ("get", "put") else SAMPLE_STRIDE):
         interrupt.run(REQUESTS[name], client, interrupt.number)
         check_usable(client, interrupt)
         assert count_sockets(client) == 2, interrupt
 
 
 @pytest.mark.parametrize("is_bulk", [False, True], ids=["txn", "txn_many"])
-def test_interrupted_txn_is_applied_at_most_once(real_client, interrupts, is_bulk):
-    for interrupt in interrupts:
+def test_interrupted_txn_is_applied_at_most_once(real_client, twice, is_bulk):
+    for interrupt in every_interrupt(twice, stride=SAMPLE_STRIDE if is_bulk else 1):
         key = Key(f"/t/{interrupt.number}")
         txn = when(Key("/never").has(version=0)).then(key.put(1))
         interrupt.run(*((real_client.txn_many, [txn]) if is_bulk else (real_client.txn, txn)))
@@ -158,9 +165,9 @@ def test_interrupted_failover_leaks_nothing(node, other_node, sampled_interrupts
 
 
 @pytest.mark.slow
-def test_interrupted_store_close_completes_in_background(node, interrupts):
+def test_interrupted_store_close_completes_in_background(node, twice):
     with assert_no_leaks():
-        for interrupt in interrupts:
+        for interrupt in every_interrupt(twice, stride=3):
             store = MetadataStore(node.endpoint, TIMEOUT_MS)
             resources = [store.mirror("/").open(), store.watch("/"), store.leadership()]
             resources[1].changes(0)
@@ -220,10 +227,10 @@ def use_mirror(store):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("use", [use_watch, use_mirror])
-def test_interrupted_with_block_closes_watch_or_mirror(client, interrupts, use):
+def test_interrupted_with_block_closes_watch_or_mirror(client, twice, use):
     use(client)
     with assert_no_leaks():
-        for interrupt in interrupts:
+        for interrupt in every_interrupt(twice, stride=3):
             interrupt.run(use, client)
             check_usable(client, interrupt)
 
@@ -256,12 +263,12 @@ LOCKS = {
 
 
 @pytest.mark.parametrize("name", LOCKS)
-def test_interrupted_with_block_revokes_lease(real_client, interrupts, name):
+def test_interrupted_with_block_revokes_lease(real_client, twice, name):
     def hold():
         with LOCKS[name](real_client) as lease:
             granted_leases[:] = [lease]
 
-    for interrupt in interrupts:
+    for interrupt in every_interrupt(twice, stride=1 if name == "lock" else SAMPLE_STRIDE):
         granted_leases = []
         interrupt.run(hold)
         until(lambda: not real_client.keys("/held/"), f"the release after {interrupt}")

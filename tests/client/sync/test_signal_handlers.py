@@ -15,13 +15,13 @@ from functools import partial
 
 import pytest
 from fake_node import FakeNode
-from seeds import is_long_run
+from seeds import is_long_run, sample
 
 from danube_raft import MetadataStore, errors
 from danube_raft.wire import limits
 
 LIMIT_S = 60
-LINE_STRIDE = 5 if is_long_run() else 13
+LINE_STRIDE = 5 if is_long_run() else 29
 
 
 def run_with_handler(work, handler, line_interval=1, path_filter=""):
@@ -125,7 +125,7 @@ def test_signal_handler_can_use_store_during_any_operation(danube_store):
                 assert run_with_handler(work, handler, line_interval=LINE_STRIDE) > 10
 
 
-@pytest.mark.parametrize("target_line", range(10, 400, 30))
+@pytest.mark.parametrize("target_line", sample(range(10, 400, 30), 2))
 def test_signal_handler_can_close_store_at_any_line(danube_node, target_line):
     store = MetadataStore(danube_node.endpoint)
     lock = store.lock("/locks/a").open()
