@@ -16,7 +16,7 @@ from cluster_keys import ClusterKeys
 from compatibility_fixtures import FIXTURES_DIR
 from ports import free_ports
 from real_node import PROCESSES, RealNode, until
-from release import CHECKOUT, OLDEST_AND_NEWEST, RELEASES, load_release
+from release import CHECKOUT, RELEASES, load_release
 from warm_cli import run_warm
 
 from danube_raft_cli.migrate.import_record import ImportRecord
@@ -191,7 +191,7 @@ def code_directories(node):
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
-@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+@pytest.mark.parametrize("version", RELEASES)
 def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
     old_release = load_release(version)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
@@ -206,7 +206,7 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         )
 
 
-@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+@pytest.mark.parametrize("version", RELEASES)
 def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm_cli):
     old_release = load_release(version)
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
