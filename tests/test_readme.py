@@ -316,7 +316,7 @@ def test_protocol_page_limits_match_code():
     for phrase in (
         f"up to {limits.GUARANTEED_REQUESTS_PER_FRAME:,} requests",
         (
-            f"{limits.MAX_REQUEST_BYTES / mib:g} MiB for a request and "
+            f"{limits.DEFAULT_MAX_REQUEST_BYTES / mib:g} MiB for a request and "
             f"{limits.GUARANTEED_FRAME_BYTES // mib} MiB for a frame"
         ),
         f"a serial that is {limits.SESSION_SERIAL_WINDOW:,} or more above it",
@@ -325,7 +325,7 @@ def test_protocol_page_limits_match_code():
         f"later than {limits.WRITE_RETRY_WINDOW_MS // 60_000} minutes after its first attempt",
         f"until {SESSION_IDLE_TIMEOUT_MS // 60_000} minutes after your last write",
         f"only {limits.MAX_WRITE_LIFETIME_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
-        f"more than {limits.MAX_TXN_STEPS} conditions",
+        f"more than {limits.DEFAULT_MAX_TXN_STEPS} conditions",
         f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",
     ):
         assert phrase in text, phrase

@@ -172,17 +172,17 @@ def _make_value(size: int) -> bytes:
 
 def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
     """Raise typer.BadParameter if a put exceeds the request limit, or a connection's puts the frame limit."""
-    from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_REQUEST_BYTES
+    from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, GUARANTEED_FRAME_BYTES
 
     from .load import ClientGroup, put_templates
 
-    value = bytes(min(value_size, MAX_REQUEST_BYTES))
+    value = bytes(min(value_size, DEFAULT_MAX_REQUEST_BYTES))
     request_bytes = len(
         ClientGroup(put_templates(1, [key], value, timeout_ms), [[0]], 1).encode_initial_requests([0], 0.0)
     )
-    if request_bytes > MAX_REQUEST_BYTES:
+    if request_bytes > DEFAULT_MAX_REQUEST_BYTES:
         raise typer.BadParameter(
-            f"--value-size {value_size}: a request with its key may have at most {MAX_REQUEST_BYTES} bytes"
+            f"--value-size {value_size}: a request with its key may have at most {DEFAULT_MAX_REQUEST_BYTES} bytes"
         )
     # A node closes the connection that sends a larger frame.
     if request_bytes * clients_per_connection > GUARANTEED_FRAME_BYTES:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS
 from danube_raft.wire.passwords import BCRYPT_COST
 
 from .values import BOOL, DURATION, INT, LIST, OBSOLETE, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
@@ -196,8 +196,8 @@ _REJECTED_FLAGS = (
     _rejected("bcrypt-cost", UINT,
         f"Passwords are hashed with cost {BCRYPT_COST}. A higher value is rejected, and a lower value has no effect.",
         is_harmless=lambda cost: cost <= BCRYPT_COST),
-    _fixed_limit("max-request-bytes", UINT, MAX_REQUEST_BYTES),
-    _fixed_limit("max-txn-ops", UINT, MAX_TXN_STEPS),
+    _fixed_limit("max-request-bytes", UINT, DEFAULT_MAX_REQUEST_BYTES),
+    _fixed_limit("max-txn-ops", UINT, DEFAULT_MAX_TXN_STEPS),
     _fixed_limit("max-concurrent-streams", UINT32, MAX_CONCURRENT_STREAMS),
     _rejected("enable-log-rotation", BOOL,
         "The log file is not rotated, and would fill the disk. Log to standard error, or remove the flag and use "

@@ -19,12 +19,15 @@ from danube_raft.config.access_policy import AccessPolicy
 from danube_raft.config.addresses import LOCAL, is_loopback, local_socket_path, split_address, split_listen_address
 from danube_raft.config.etcd_urls import EtcdUrl, parse_urls
 from danube_raft.wire.limits import (
+    DEFAULT_MAX_REQUEST_BYTES,
+    DEFAULT_MAX_TXN_STEPS,
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
     MAX_LEASES_PER_COMMAND,
     MAX_QUOTA_BYTES,
     MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
+    MAX_TXN_STEPS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
     WATCH_CREDIT_BYTES,
 )
@@ -260,6 +263,11 @@ class Config:
     memory_limit_bytes: int = setting(STORAGE, 0, low=0,
         doc="Memory that the node may use, which limits the size of the store. With 0, the node uses the lowest of its "
             "cgroup limits, its resource limits and the host's RAM. Specify it if other processes share that memory.")
+    max_request_bytes: int = setting(STORAGE, DEFAULT_MAX_REQUEST_BYTES, low=1, high=MAX_REQUEST_BYTES,
+        doc="Maximum size of a write request that this node accepts. Corresponds to etcd's `--max-request-bytes`.")
+    max_txn_ops: int = setting(STORAGE, DEFAULT_MAX_TXN_STEPS, low=0, high=MAX_TXN_STEPS,
+        doc="Maximum number of conditions, and of operations in each branch, of a transaction that this node accepts. "
+            "Corresponds to etcd's `--max-txn-ops`.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
             "size of the last snapshot if that is larger.")
@@ -332,7 +340,7 @@ class Config:
     body_max_requests: int = setting(REQUESTS, GUARANTEED_REQUESTS_PER_FRAME, low=GUARANTEED_REQUESTS_PER_FRAME,
         high=1_000_000,
         doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
-    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
+    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
             "`snapshot_chunk_bytes` by at least 64 KiB.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,

@@ -39,12 +39,12 @@ from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import MAX_INTEGER, MAX_QUOTA_BYTES, MAX_REQUEST_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER, MAX_QUOTA_BYTES
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
-MAX_PUT_KEY_AND_VALUE_BYTES: Final = MAX_REQUEST_BYTES - 128
+MAX_PUT_KEY_AND_VALUE_BYTES: Final = DEFAULT_MAX_REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put, together with the other fields of the request."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
@@ -193,9 +193,7 @@ class _MachineBuilder:
             for key, record in self._machine.history.records.items()
             if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_PUT_KEY_AND_VALUE_BYTES
         )
-        warning_suffix = (
-            f"can be read and deleted, but not rewritten, because a request is limited to {MAX_REQUEST_BYTES} bytes"
-        )
+        warning_suffix = f"can be read and deleted, but not rewritten, because a request is limited to {DEFAULT_MAX_REQUEST_BYTES} bytes"
         for key, size in oversized_keys[:MAX_KEYS_IN_WARNINGS]:
             self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {warning_suffix}")
         if len(oversized_keys) > MAX_KEYS_IN_WARNINGS:

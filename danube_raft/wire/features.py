@@ -64,3 +64,5 @@ COMMIT_OFFERS: Final = 4
 # Release 0.5.0.
 LOCK_KEY_COLLISIONS: Final = 5
 """A lock request cannot take over the waiter key of another lease."""
+LARGE_REQUESTS: Final = 5
+"""Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""

@@ -28,8 +28,10 @@ MAX_IDS_PER_ALLOCATION = 1_000_000
 """IDs in one allocation from a counter."""
 MAX_LEASES_PER_COMMAND = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
-MAX_TXN_STEPS = 128
-"""Conditions of a transaction, and steps in each of its branches."""
+MAX_TXN_STEPS = 100_000
+"""Conditions of a transaction, and steps in each of its branches. The ceiling of the setting `max_txn_ops`."""
+DEFAULT_MAX_TXN_STEPS = 128
+"""The default of that setting, and the ceiling below `features.LARGE_REQUESTS`."""
 MAX_NESTED_TXN_STEPS = 10_000
 """Steps in a branch, including the conditions and steps of its nested transactions."""
 MAX_TXN_DEPTH = 40
@@ -57,8 +59,10 @@ WATCH_CREDIT_BYTES = 1 << 20
 MIN_WATCH_IDLE_TIMEOUT_MS = 30_000
 """No node drops a watch before its client has been silent for this long."""
 
-MAX_REQUEST_BYTES = 1_572_864
-"""The maximum request size.
+MAX_REQUEST_BYTES = 32 << 20
+"""The ceiling of the setting `max_request_bytes`."""
+DEFAULT_MAX_REQUEST_BYTES = 1_572_864
+"""The default of that setting, and the ceiling below `features.LARGE_REQUESTS`.
 
 If one node had a lower limit, it would reject the retry of a write that another node has applied, and the client would
 mistake that rejection for the outcome.

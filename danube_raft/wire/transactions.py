@@ -49,7 +49,7 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
-from danube_raft.wire.limits import MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -340,8 +340,8 @@ def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
 def _check_list(arg_name: str, value: Any) -> WireArray:
     if type(value) is not tuple:
         raise InvalidArgument(f"{arg_name} must be a list")
-    if len(value) > MAX_TXN_STEPS:
-        raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {MAX_TXN_STEPS}")
+    if len(value) > DEFAULT_MAX_TXN_STEPS:
+        raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {DEFAULT_MAX_TXN_STEPS}")
     return value
 
 

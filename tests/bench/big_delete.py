@@ -22,7 +22,7 @@ from typing import Self
 from real_cluster import RealCluster, hold_for
 
 from danube_raft import AsyncMetadataStore, Key, Prefix, when
-from danube_raft.wire.limits import MAX_TXN_STEPS
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS
 from tests.bench.background_clients import TIMEOUT_MS, WAIT_LIMIT_S, Watcher, Writers
 from tests.bench.guarantees import GuaranteeViolation
 from tests.bench.scenarios import MIB, Measurement
@@ -35,7 +35,7 @@ PREFIX = "/many/"
 VALUE = b"v" * 32
 """With its key and overhead, a record counts as 366 bytes, so 3.4 million keys use 1.2 GiB of the 2 GiB quota."""
 TRANSACTIONS_IN_FLIGHT = 16
-"""The number of concurrent transactions, of MAX_TXN_STEPS puts each, that fill the store.
+"""The number of concurrent transactions, of DEFAULT_MAX_TXN_STEPS puts each, that fill the store.
 
 Nodes apply them together, and other writes wait for that.
 """
@@ -48,7 +48,7 @@ async def write_keys(endpoints: str, key_count: int, lease: int) -> None:
     """Fill the store at full speed. The order is random, because key order gives unrealistic memory locality."""
     numbers = list(range(key_count))
     random.shuffle(numbers)
-    batches = (numbers[start : start + MAX_TXN_STEPS] for start in range(0, key_count, MAX_TXN_STEPS))
+    batches = (numbers[start : start + DEFAULT_MAX_TXN_STEPS] for start in range(0, key_count, DEFAULT_MAX_TXN_STEPS))
 
     async def write(store: AsyncMetadataStore) -> None:
         for batch in batches:

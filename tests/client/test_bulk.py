@@ -133,7 +133,7 @@ def test_put_many_with_on_error_callback_continues_after_failed_items(store):
         ("/b", object()),
         5,
         (None, 1),
-        ("/c", "x" * limits.MAX_REQUEST_BYTES),
+        ("/c", "x" * limits.DEFAULT_MAX_REQUEST_BYTES),
         ("/d", 3),
     ]
     reports = []

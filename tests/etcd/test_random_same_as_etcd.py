@@ -13,7 +13,7 @@ from ports import free_ports
 from real_node import START_S, RealNode, until
 from seeds import series
 
-from danube_raft.wire.limits import MAX_REQUEST_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd import differences
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import reported_leader
@@ -169,7 +169,7 @@ def test_random_kubernetes_writes_match_etcd(pair):
     assert "responses" in put(b"/danube-raft/users/absent", 1)
     assert put(b"large", 0, value=bytes(1_100_000))["succeeded"]
     assert "responses" in put(b"large", 0)
-    assert "too large" in put(LONGEST_KEY, 0, value=bytes(MAX_REQUEST_BYTES - 2 * len(LONGEST_KEY)))["message"]
+    assert "too large" in put(LONGEST_KEY, 0, value=bytes(DEFAULT_MAX_REQUEST_BYTES - 2 * len(LONGEST_KEY)))["message"]
     for address in pair.addresses:
         call(address, "Maintenance/Alarm", {"action": 1, "memberID": 1, "alarm": 1})
     assert "space exceeded" in put(b"new", 0)["message"]

@@ -17,7 +17,7 @@ from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_V
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from danube_raft.wire.limits import MAX_REQUEST_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
 
 LEASE = 2**64 - 2
@@ -70,17 +70,17 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     file.put(b"/fits", bytes(MAX_PUT_KEY_AND_VALUE_BYTES - len(b"/fits")))
-    file.put(b"/shrunk", bytes(MAX_REQUEST_BYTES))
+    file.put(b"/shrunk", bytes(DEFAULT_MAX_REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
     for number in range(MAX_KEYS_IN_WARNINGS + 2):
-        file.put(b"/large/%02d" % number, bytes(MAX_REQUEST_BYTES))
+        file.put(b"/large/%02d" % number, bytes(DEFAULT_MAX_REQUEST_BYTES))
     loaded = load_native_or_etcd_snapshot(file.save())
     *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
     assert [text.split("'")[1] for text in key_warnings] == [
         f"/large/{number:02}" for number in range(MAX_KEYS_IN_WARNINGS)
     ]
     assert "2 more keys" in summary_warning
-    assert len(loaded.machine.history.records["/large/11"][1]) == MAX_REQUEST_BYTES
+    assert len(loaded.machine.history.records["/large/11"][1]) == DEFAULT_MAX_REQUEST_BYTES
 
 
 def test_state_has_the_requested_feature_level(tmp_path):

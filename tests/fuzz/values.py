@@ -34,8 +34,8 @@ _TEXTS = [
     "k" * (limits.MAX_KEY_BYTES + 1),
 ]
 _BYTES = [b"", b"v", bytes(32), bytes(65_536)]
-_LARGE_VALUE = bytes(limits.MAX_REQUEST_BYTES - 1_000)
-TXN_PART_SIZES = (0, 1, 2, 5, limits.MAX_TXN_STEPS)
+_LARGE_VALUE = bytes(limits.DEFAULT_MAX_REQUEST_BYTES - 1_000)
+TXN_PART_SIZES = (0, 1, 2, 5, limits.DEFAULT_MAX_TXN_STEPS)
 """The possible numbers of conditions or steps in a transaction."""
 
 

@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import validate_before_sending
-from danube_raft.wire.limits import MAX_INTEGER, MAX_TXN_STEPS
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER
 
 
 @pytest.fixture
@@ -167,8 +167,8 @@ def test_txn_writing_a_key_twice_is_rejected(steps):
         (((("version", "/a", b"1"),), ()), errors.InvalidArgument),
         (((("version", "/a"),), ()), errors.InvalidArgument),
         (((("version", "", 1),), ()), errors.KeyEmpty),
-        (((), tuple(("get", "/a") for _ in range(MAX_TXN_STEPS + 1))), errors.TooManyOperations),
-        ((tuple(("exists", "/a", True) for _ in range(MAX_TXN_STEPS + 1)), ()), errors.TooManyOperations),
+        (((), tuple(("get", "/a") for _ in range(DEFAULT_MAX_TXN_STEPS + 1))), errors.TooManyOperations),
+        ((tuple(("exists", "/a", True) for _ in range(DEFAULT_MAX_TXN_STEPS + 1)), ()), errors.TooManyOperations),
     ],
 )
 def test_malformed_txn_is_rejected(arguments, error):
@@ -285,10 +285,13 @@ def test_delete_range_skips_counter_created_in_same_txn(store):
 
 def test_delete_range_over_counters_takes_bounded_cpu_work(store, monkeypatch):
     counter_count = 2_000
-    assert counter_count * MAX_TXN_STEPS > transaction.MAX_READ_RECORDS
+    assert counter_count * DEFAULT_MAX_TXN_STEPS > transaction.MAX_READ_RECORDS
     store.batch([request("allocate_id", f"n{number}") for number in range(counter_count)])
     with monkeypatch.context() as patch, pytest.raises(errors.RequestTooLarge):
         patch.setattr(transaction, "MAX_READ_RECORDS", counter_count - 1)
         store.execute("txn", (), (("delete_range", "/c", None, True),))
     monkeypatch.setattr(ReservedKeys, "covers", None)
-    assert store.execute("txn", (), (("delete_range", "/c"),) * MAX_TXN_STEPS) == (True, ((0, None),) * MAX_TXN_STEPS)
+    assert store.execute("txn", (), (("delete_range", "/c"),) * DEFAULT_MAX_TXN_STEPS) == (
+        True,
+        ((0, None),) * DEFAULT_MAX_TXN_STEPS,
+    )

@@ -367,10 +367,12 @@ class Call:
             session_token,
         )
         body = codec.pack((*header, *session_fields, *args))
-        if len(body) > limits.MAX_REQUEST_BYTES:
+        if len(body) > limits.DEFAULT_MAX_REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.classify_local_error(
-                errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.MAX_REQUEST_BYTES}")
+                errors.RequestTooLarge(
+                    f"the request is too large: {len(body)} bytes, limit {limits.DEFAULT_MAX_REQUEST_BYTES}"
+                )
             )
         return body
 

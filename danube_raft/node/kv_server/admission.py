@@ -47,7 +47,7 @@ from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUS
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
-from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_REQUEST_BYTES
+from danube_raft.wire.limits import BACKUP_LEASE_ID, DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
@@ -110,8 +110,10 @@ class Admission(Service):
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if op_kind == WRITE:
-            if request.size > MAX_REQUEST_BYTES:
-                raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {MAX_REQUEST_BYTES}")
+            if request.size > DEFAULT_MAX_REQUEST_BYTES:
+                raise RequestTooLarge(
+                    f"the request has {request.size} bytes, over the limit of {DEFAULT_MAX_REQUEST_BYTES}"
+                )
             if self._replica.machine.feature_level < FEATURE_LEVEL:
                 self._check_feature_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.

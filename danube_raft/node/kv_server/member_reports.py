@@ -20,7 +20,7 @@ from danube_raft.node.kv_server.usage_service import UsageService
 from danube_raft.wire import codec
 from danube_raft.wire.cluster_operations import MemberReportOp, MemberReportResult
 from danube_raft.wire.entry import ORIGIN_SEQ
-from danube_raft.wire.limits import MAX_REQUEST_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.local import BuildReport, FetchReport, PackedReport
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -76,5 +76,5 @@ class MemberReportService(Service):
             return  # a newer version has more reports
         packed_report = codec.pack(report)
         # A frame over the peer's limit would close the connection that carries the heartbeats.
-        if len(packed_report) <= MAX_REQUEST_BYTES:
+        if len(packed_report) <= DEFAULT_MAX_REQUEST_BYTES:
             self._replica.send(PackedReport(message.id, packed_report))

@@ -14,7 +14,7 @@ from danube_raft import MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
-from danube_raft.wire.limits import MAX_REQUEST_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft_cli.bench.command import TargetNodes, _select_endpoints
 from danube_raft_cli.bench.load import LoadGenerator
 
@@ -297,7 +297,7 @@ def test_duplicate_watch_event_fails_the_benchmark(run):
         (("put", "--consistency", "stale"), "--consistency"),
         (("watch", "--consistency", "stale"), "--consistency"),
         (("get", "--watchers", "5"), "--watchers"),
-        (("put", "--value-size", str(MAX_REQUEST_BYTES - 50)), "--value-size"),
+        (("put", "--value-size", str(DEFAULT_MAX_REQUEST_BYTES - 50)), "--value-size"),
         (("get", "--value-size", str(10**15)), "--value-size"),
         (("put", "--value-size", "300000", "--clients", "20", "--connections", "2"), "--connections"),
         (("put", "--timeout", "1000h"), "--timeout"),
@@ -311,7 +311,7 @@ def test_invalid_options_are_rejected_before_any_request(run_fake, node, argumen
 
 
 def test_largest_accepted_value_size_just_fits_the_request_size_limit(run_fake, node):
-    accepted_size, rejected_size = MAX_REQUEST_BYTES - 200, MAX_REQUEST_BYTES
+    accepted_size, rejected_size = DEFAULT_MAX_REQUEST_BYTES - 200, DEFAULT_MAX_REQUEST_BYTES
     while rejected_size - accepted_size > 1:
         size = (accepted_size + rejected_size) // 2
         if run_fake("bench", "put", "--total", "1", "--keys", "10", "--value-size", str(size)).code == 2:
@@ -322,7 +322,7 @@ def test_largest_accepted_value_size_just_fits_the_request_size_limit(run_fake, 
     assert len(put[wire.ARGS + 1]) == accepted_size
     # The generator encodes each ID in 5 bytes and `pack` in 1. It omits one argument, which takes 1 byte here.
     request_bytes = len(codec.pack(put)) + 3 * 4 - 1
-    assert MAX_REQUEST_BYTES - 4 <= request_bytes <= MAX_REQUEST_BYTES
+    assert DEFAULT_MAX_REQUEST_BYTES - 4 <= request_bytes <= DEFAULT_MAX_REQUEST_BYTES
 
 
 def test_too_many_connections_print_one_line_error(run_fake):

@@ -9,7 +9,7 @@ from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import (
-    MAX_REQUEST_BYTES,
+    DEFAULT_MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
     SESSION_SERIAL_WINDOW,
     WRITE_RETRY_WINDOW_MS,
@@ -551,7 +551,7 @@ def test_invalid_request_is_rejected_without_using_serial(op, args, error_class)
 
 
 def test_oversized_request_is_rejected_before_sending():
-    driver = CallDriver("put", "/k", b"v" * MAX_REQUEST_BYTES)
+    driver = CallDriver("put", "/k", b"v" * DEFAULT_MAX_REQUEST_BYTES)
     with pytest.raises(errors.RequestTooLarge):
         driver.call.next_attempt(0.0)
 
@@ -562,8 +562,8 @@ def test_oversized_retry_leaves_write_uncertain():
     while session.next_request_id() < 125:
         pass
     overhead_bytes = len(codec.pack(CallDriver("put", "/k", b"v" * 70_000, False, session=session).send())) - 70_000
-    driver = CallDriver("put", "/k", b"v" * (MAX_REQUEST_BYTES - overhead_bytes), False, session=session)
-    assert len(codec.pack(driver.send())) == MAX_REQUEST_BYTES
+    driver = CallDriver("put", "/k", b"v" * (DEFAULT_MAX_REQUEST_BYTES - overhead_bytes), False, session=session)
+    assert len(codec.pack(driver.send())) == DEFAULT_MAX_REQUEST_BYTES
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 
 
