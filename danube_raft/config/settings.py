@@ -340,7 +340,8 @@ class Config:
     body_max_requests: int = setting(REQUESTS, GUARANTEED_REQUESTS_PER_FRAME, low=GUARANTEED_REQUESTS_PER_FRAME,
         high=1_000_000,
         doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
-    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES, high=256 * MIB,
+    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES,
+        high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
             "`snapshot_chunk_bytes` by at least 64 KiB.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
