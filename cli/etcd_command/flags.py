@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
 from danube_raft.wire.passwords import BCRYPT_COST
 
 from .values import BOOL, DURATION, INT, LIST, OBSOLETE, PATH, TEXT, UINT, UINT32, URLS, ValueType, gates, one_of
@@ -61,7 +61,7 @@ class Flag(NamedTuple):
     is_harmless: Callable[[Any], bool] = lambda value: not value
     """Whether a rejected flag is accepted with this value."""
     limit: int = 0
-    """The node's fixed value of a limit. A higher value causes a warning, because clients may depend on it."""
+    """The highest value that takes effect. A higher value causes a warning, because clients may depend on it."""
     current_name: str = ""
     """For a flag that etcd has renamed, its newest name."""
 
@@ -75,6 +75,11 @@ def _copied(
 ) -> Flag:
     default = default or ("false" if value_type is BOOL else "")
     return Flag(name, value_type, Treatment.TRANSLATED, note, default, setting, is_copied=True, scope=scope)
+
+
+def _request_limit(name: str, setting: str, ceiling: int) -> Flag:
+    note = f"Takes effect up to {ceiling:,}. A higher value causes a warning, and 0 means the default."
+    return _translated(name, UINT, setting, note, "0")._replace(limit=ceiling)
 
 
 def _ignored(reason: str, type_by_name: Mapping[str, ValueType]) -> Iterator[Flag]:
@@ -136,6 +141,8 @@ _TRANSLATED_FLAGS = (
     _translated("quota-backend-bytes", INT, "quota_bytes",
         "Limited to the range from 1 MiB to 8 GiB. The cluster has one quota, which a member sets whenever it starts "
         "with this flag. Without the flag, the quota stays as it is.", "0"),
+    _request_limit("max-request-bytes", "max_request_bytes", MAX_REQUEST_BYTES),
+    _request_limit("max-txn-ops", "max_txn_ops", MAX_TXN_STEPS),
     _translated("auto-compaction-mode", one_of("periodic", "revision", ""), "",
         "`periodic` selects `history_retention_ms`, and `revision` selects `history_retention_revisions`.", "periodic"),
     _translated("auto-compaction-retention", TEXT, "history_retention_ms",
@@ -196,8 +203,6 @@ _REJECTED_FLAGS = (
     _rejected("bcrypt-cost", UINT,
         f"Passwords are hashed with cost {BCRYPT_COST}. A higher value is rejected, and a lower value has no effect.",
         is_harmless=lambda cost: cost <= BCRYPT_COST),
-    _fixed_limit("max-request-bytes", UINT, DEFAULT_MAX_REQUEST_BYTES),
-    _fixed_limit("max-txn-ops", UINT, DEFAULT_MAX_TXN_STEPS),
     _fixed_limit("max-concurrent-streams", UINT32, MAX_CONCURRENT_STREAMS),
     _rejected("enable-log-rotation", BOOL,
         "The log file is not rotated, and would fill the disk. Log to standard error, or remove the flag and use "

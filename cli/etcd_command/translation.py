@@ -88,6 +88,7 @@ def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
         **_copy_flags(options, scopes),
         **_translate_timing(options),
         **_translate_quota(options),
+        **{FLAGS[name].setting: options[name] for name in ("max-request-bytes", "max-txn-ops") if options[name]},
         **_translate_compaction(options),
         "etcd_token_ttl_ms": _token_ttl_ms(options),
         "etcd_token_renewal": options["auth-token"].partition(",")[0] == "simple",
@@ -137,7 +138,7 @@ def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -
     for name, value in options.values.items():
         flag, origin = FLAGS[name], options.origin(name)
         if flag.limit and value > flag.limit:
-            options.warnings.append(f"{origin} is ignored, and requests beyond the fixed limit of {flag.limit:,} fail")
+            options.warnings.append(f"{origin} is above the fixed limit of {flag.limit:,}, beyond which requests fail")
         elif name == "peer-client-cert-auth" and Scope.PEER_TLS in scopes and options["peer-cert-file"]:
             options.notices.append(f"peer certificates are always required, with or without {origin}")
         elif name == "peer-client-cert-auth" and value:

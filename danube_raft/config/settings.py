@@ -23,6 +23,7 @@ from danube_raft.wire.limits import (
     DEFAULT_MAX_TXN_STEPS,
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
+    MAX_COMMAND_BYTES,
     MAX_LEASES_PER_COMMAND,
     MAX_QUOTA_BYTES,
     MAX_REQUEST_BYTES,
@@ -263,11 +264,13 @@ class Config:
     memory_limit_bytes: int = setting(STORAGE, 0, low=0,
         doc="Memory that the node may use, which limits the size of the store. With 0, the node uses the lowest of its "
             "cgroup limits, its resource limits and the host's RAM. Specify it if other processes share that memory.")
-    max_request_bytes: int = setting(STORAGE, DEFAULT_MAX_REQUEST_BYTES, low=1, high=MAX_REQUEST_BYTES,
-        doc="Maximum size of a write request that this node accepts. Corresponds to etcd's `--max-request-bytes`.")
-    max_txn_ops: int = setting(STORAGE, DEFAULT_MAX_TXN_STEPS, low=0, high=MAX_TXN_STEPS,
+    max_request_bytes: int = setting(STORAGE, DEFAULT_MAX_REQUEST_BYTES, low=1,
+        doc="Maximum size of a write request that this node accepts. Requests above 32 MiB always fail, and a value "
+            "below the default applies only to the etcd port. Corresponds to etcd's `--max-request-bytes`.")
+    max_txn_ops: int = setting(STORAGE, DEFAULT_MAX_TXN_STEPS, low=1,
         doc="Maximum number of conditions, and of operations in each branch, of a transaction that this node accepts. "
-            "Corresponds to etcd's `--max-txn-ops`.")
+            "More than 100,000 always fail, and a value below the default applies only to the etcd port. Corresponds "
+            "to etcd's `--max-txn-ops`.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
             "size of the last snapshot if that is larger.")
@@ -336,14 +339,15 @@ class Config:
         doc="Size of the ballast file, which reserves disk space and is deleted when the disk is full. 0 disables the "
             "ballast file.")
     client_frame_max_bytes: int = setting(REQUESTS, GUARANTEED_FRAME_BYTES, low=GUARANTEED_FRAME_BYTES, high=128 * MIB,
-        doc="Maximum size of a frame received on the client port.")
+        doc="Maximum size of a frame received on the client port. It grows with `max_request_bytes`.")
     body_max_requests: int = setting(REQUESTS, GUARANTEED_REQUESTS_PER_FRAME, low=GUARANTEED_REQUESTS_PER_FRAME,
         high=1_000_000,
         doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
     peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES,
         high=256 * MIB,
         doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
-            "`snapshot_chunk_bytes` by at least 64 KiB.")
+            "`snapshot_chunk_bytes` by at least 64 KiB. It is raised to fit the largest write that any member can "
+            "accept, which is 48 MiB.")
     client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
         doc="Maximum number of outgoing messages queued for one client connection.")
     batch_max_bytes: int = setting(RAFT, MIB, low=1_024, high=64 * MIB,
@@ -359,7 +363,7 @@ class Config:
     waiting_max_commands: int = setting(REQUESTS, 10_000, low=1,
         doc="Maximum number of client commands that wait for a response.")
     waiting_max_bytes: int = setting(REQUESTS, 64 * MIB, low=MIB,
-        doc="Maximum total size of the client commands that wait for a response.")
+        doc="Maximum total size of the client commands that wait for a response. It grows with `max_request_bytes`.")
     unacked_write_max_bytes: int = setting(DISK, 64 * MIB, low=MIB,
         doc="Maximum total size of the log writes that the log-writer process has not yet confirmed as durable.")
     unapplied_max_bytes: int = setting(RAFT, 64 * MIB, low=MIB,
@@ -523,6 +527,31 @@ class Config:
             return True
         is_local = not self.has_client_port or is_loopback(split_address("client_listen", self.client_listen)[0])
         return not (self.has_cluster_key or is_local)
+
+    @property
+    def native_max_request_bytes(self) -> int:
+        """`max_request_bytes` as it applies to clients of the native protocol (see `wire/limits.py`)."""
+        return min(max(self.max_request_bytes, DEFAULT_MAX_REQUEST_BYTES), MAX_REQUEST_BYTES)
+
+    @property
+    def native_max_txn_ops(self) -> int:
+        """`max_txn_ops` as it applies to clients of the native protocol."""
+        return min(max(self.max_txn_ops, DEFAULT_MAX_TXN_STEPS), MAX_TXN_STEPS)
+
+    @property
+    def added_request_bytes(self) -> int:
+        """How much larger than the default a request may be. The limits that must fit a request grow with it."""
+        return self.native_max_request_bytes - DEFAULT_MAX_REQUEST_BYTES
+
+    @property
+    def client_frame_limit_bytes(self) -> int:
+        """The largest frame that the client port receives."""
+        return self.client_frame_max_bytes + self.added_request_bytes
+
+    @property
+    def peer_frame_limit_bytes(self) -> int:
+        """The largest frame that the Raft port receives. Whatever another member has admitted must fit."""
+        return max(self.peer_frame_max_bytes, MAX_COMMAND_BYTES + FRAME_OVERHEAD_BYTES)
 
     def snapshot_timeout_ms(self, state_bytes: int) -> int:
         """The time after which a snapshot or digest of a state of this size is aborted."""

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from danube_raft.grpc.exchange import Exchange, ignore
-from danube_raft.grpc.limits import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
+from danube_raft.grpc.limits import MAX_FRAME_BYTES
 from danube_raft.grpc.streams import Stream, encode_header_block
 
 _MESSAGE_PREFIX_STRUCT: Final = struct.Struct(">BI")
@@ -55,8 +55,13 @@ class _DecompressionError(Exception):
         self.status = status
 
 
-def _decompress(data: bytes, encoding: str) -> bytes:
-    """Decompress a message, but never to more than `MAX_MESSAGE_BYTES`. Raises _DecompressionError."""
+def describe_oversized_message(size_bytes: int, max_bytes: int) -> str:
+    """grpc-go's text for a message above the limit."""
+    return f"grpc: received message larger than max ({size_bytes} vs. {max_bytes})"
+
+
+def _decompress(data: bytes, encoding: str, max_bytes: int) -> bytes:
+    """Decompress a message, but never to more than `max_bytes`. Raises _DecompressionError."""
     if encoding == "identity":
         raise _DecompressionError(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
     if encoding != "gzip":
@@ -64,11 +69,11 @@ def _decompress(data: bytes, encoding: str) -> bytes:
         raise _DecompressionError(Status.UNIMPLEMENTED, error_message)
     decompressor = zlib.decompressobj(_GZIP_WBITS)
     try:
-        message = decompressor.decompress(data, MAX_MESSAGE_BYTES + 1)
+        message = decompressor.decompress(data, max_bytes + 1)
     except zlib.error as error:
         raise _DecompressionError(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
-    if len(message) > MAX_MESSAGE_BYTES:
-        error_message = f"grpc: received message after decompression larger than max {MAX_MESSAGE_BYTES}"
+    if len(message) > max_bytes:
+        error_message = f"grpc: received message after decompression larger than max {max_bytes}"
         raise _DecompressionError(Status.RESOURCE_EXHAUSTED, error_message)
     if not decompressor.eof or decompressor.unused_data:
         raise _DecompressionError(Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member")
@@ -133,8 +138,8 @@ class GrpcCall:
             exchange.is_finished or exchange.is_working
         ):
             is_compressed, payload_bytes = _MESSAGE_PREFIX_STRUCT.unpack_from(data, offset)
-            if payload_bytes > MAX_MESSAGE_BYTES:
-                error_message = f"grpc: received message larger than max ({payload_bytes} vs. {MAX_MESSAGE_BYTES})"
+            if payload_bytes > exchange.max_message_bytes:
+                error_message = describe_oversized_message(payload_bytes, exchange.max_message_bytes)
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_message)
                 return
             if payload_offset + payload_bytes > total_bytes:
@@ -144,7 +149,9 @@ class GrpcCall:
             try:
                 payload = data[payload_offset:offset]
                 if is_compressed:
-                    payload = _decompress(payload, exchange.headers.fields.get("grpc-encoding") or "identity")
+                    encoding = exchange.headers.fields.get("grpc-encoding") or "identity"
+                    payload = _decompress(payload, encoding, exchange.max_message_bytes)
+                exchange.message_bytes = len(payload)
                 message = self._decode_message(payload)
             except _DecompressionError as error:
                 self.finish(status=error.status, text=str(error))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol, TypeAlias
 
 from danube_raft.grpc.headers import Headers
+from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 
 HeaderFields: TypeAlias = Mapping[str, str]
 
@@ -44,6 +45,8 @@ class Exchange(ABC):
         "headers",
         "is_finished",
         "is_working",
+        "max_message_bytes",
+        "message_bytes",
         "on_close",
         "on_data",
         "on_end",
@@ -57,6 +60,10 @@ class Exchange(ABC):
         """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False
         """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
+        self.max_message_bytes = MAX_MESSAGE_BYTES
+        """The limit on a request message in the form that the client sends, and also after decompression."""
+        self.message_bytes = 0
+        """The size of the last request message as protobuf."""
         self.on_data: Callable[[bytes], None] = ignore
         """Receives the request body in chunks."""
         self.on_end: Callable[[], None] = ignore

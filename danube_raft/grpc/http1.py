@@ -96,7 +96,7 @@ class Http1:
         self.close = close
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.MAX_HEADER_BYTES)
         self._exchange: Http1Exchange | None = None
-        self._body_bytes = 0
+        self._body_bytes = self._max_body_bytes = 0
         self._unparsed_bytes = 0
         """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
         self._is_parsing = False
@@ -143,8 +143,9 @@ class Http1:
                 self._start_exchange(event)
             elif isinstance(event, h11.Data):
                 self._body_bytes += len(event.data)
-                if self._body_bytes > limits.MAX_MESSAGE_BYTES:
-                    raise h11.RemoteProtocolError("the request body is too large", error_status_hint=413)
+                if self._body_bytes > self._max_body_bytes:
+                    reason = f"the request body is too large: the limit is {self._max_body_bytes} bytes"
+                    raise h11.RemoteProtocolError(reason, error_status_hint=413)
                 if self._exchange is not None:
                     self._exchange.on_data(bytes(event.data))
             elif isinstance(event, h11.EndOfMessage):
@@ -170,8 +171,9 @@ class Http1:
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")},
             timeout_ms=parse_timeout(fields.get(TIMEOUT_HEADER, "")),
         )
-        self._exchange = Http1Exchange(self, headers, self._caller)
-        self._request_handler(self._exchange)
+        exchange = self._exchange = Http1Exchange(self, headers, self._caller)
+        self._request_handler(exchange)
+        self._max_body_bytes = exchange.max_message_bytes
 
     def start_next_request(self) -> None:
         """Continue with the next request after a response is complete."""

@@ -12,9 +12,10 @@ MAX_CONCURRENT_CALLS = 10_000
 """Maximum requests in flight per connection. A cancelled request counts until its work is done, because a client could
 otherwise cause unbounded work by opening and resetting streams."""
 MAX_MESSAGE_BYTES = 2 << 20
-"""Maximum size of a gRPC message, also after decompression, and of a plain HTTP request body."""
+"""The default of `Exchange.max_message_bytes`, and the maximum size of a request body that no handler reads."""
 MAX_PARTIAL_MESSAGE_BYTES = 64 << 20
-"""Maximum bytes buffered for incomplete messages per connection."""
+MIN_PARTIAL_MESSAGES = 8
+"""A connection may buffer this many bytes of incomplete messages, or this many messages if that is more."""
 RECEIVE_WINDOW_BYTES = 16 << 20
 """The receive window of the connection and of each stream."""
 MAX_UNSENT_BYTES = 256 << 20

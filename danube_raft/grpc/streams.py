@@ -78,7 +78,9 @@ class Stream(Exchange):
         connection = self._connection
         connection.partial_message_bytes += size - self._partial_message_bytes
         self._partial_message_bytes = size
-        return connection.partial_message_bytes <= limits.MAX_PARTIAL_MESSAGE_BYTES
+        return connection.partial_message_bytes <= max(
+            limits.MAX_PARTIAL_MESSAGE_BYTES, limits.MIN_PARTIAL_MESSAGES * self.max_message_bytes
+        )
 
     def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self.is_finished and not self._has_sent_headers:

@@ -37,6 +37,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import limits
 from danube_raft.kv.digests import Report
+from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.locks import check_queue_capacity, waiter_key
@@ -273,7 +274,9 @@ class Machine(ReplicatedState):
             self._lease_access().check_can_attach_keys(lease)
         # No rejection is possible from here on.
         revision = self.history.revision + 1
-        for change, record in txn_draft.changes.items():
+        for change_count, (change, record) in enumerate(txn_draft.changes.items(), 1):
+            if not change_count % PROGRESS_INTERVAL_KEYS:
+                self.history.report_progress()
             if record is None:
                 self._delete_keys(txn_draft.deleted_keys(change), revision)
             else:

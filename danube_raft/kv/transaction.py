@@ -3,11 +3,14 @@
 A `TxnDraft` executes the steps and records each step's changes and result. The store is not modified during evaluation,
 so an error in any step rejects the whole transaction. `machine.py` then applies all recorded changes atomically, in one
 revision.
+
+No step visits all earlier changes, so the cost is linear in the steps and in the records that they visit, apart from
+sorting.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
@@ -16,6 +19,7 @@ from typing import Any, ClassVar
 from danube_raft.errors import InvalidArgument, RequestTooLarge
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
+from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_for_level
@@ -36,12 +40,16 @@ from danube_raft.wire.key_operations import (
     PutOpResult,
 )
 from danube_raft.wire.limits import (
+    DEFAULT_MAX_REQUEST_BYTES,
+    DEFAULT_MAX_TXN_STEPS,
     FIRST_NEGATIVE_LEASE_ID,
     LEVEL_2_MAX_READ_BYTES,
     LEVEL_2_MAX_READ_RECORDS,
     MAX_INTEGER,
     MAX_READ_BYTES,
     MAX_READ_RECORDS,
+    READ_BYTES_PER_TXN_STEP,
+    READ_RECORDS_PER_TXN_STEP,
 )
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, RECORD_FIELDS, VALUE, VERSION
 from danube_raft.wire.transactions import (
@@ -68,9 +76,9 @@ from danube_raft.wire.transactions import (
 )
 
 _MAX_CHEAP_TXN_STEPS = 128
-"""Up to this many steps, the cost that grows with the square of their number is not worth estimating."""
+"""Up to this many steps, the cost of the steps themselves is not worth estimating."""
 _CHANGES_PER_READ_COST_UNIT = 16
-"""A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
+"""At feature levels 3 and 4, each range read or delete counts this many earlier changes as one visited record."""
 _READ_COST_PER_DELETED_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 
@@ -84,7 +92,7 @@ def read_limits(feature_level: int) -> tuple[int, int]:
 
 def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
     """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
-    conditions = txn.compare
+    conditions = list(txn.compare)
     record_estimates = []
     step_count = len(txn.then) + len(txn.else_)
     if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
@@ -145,6 +153,38 @@ def _record_satisfies_condition(record: Record | None, field: str, relation: str
     return RELATIONS[relation](actual, expected)
 
 
+class _KeySet:
+    """Keys that are sorted only if a later step has a range, which most transactions do not."""
+
+    __slots__ = ("_index", "unsorted_keys")
+
+    def __init__(self) -> None:
+        self.unsorted_keys: list[AnyKey] = []
+        self._index: KeyIndex | None = None
+
+    def _sorted(self) -> KeyIndex | None:
+        if self.unsorted_keys:
+            self._index = self._index or KeyIndex()
+            self._index.add_sorted(sorted(self.unsorted_keys))
+            self.unsorted_keys.clear()
+        return self._index
+
+    def keys(self, span: Span, reverse: bool = False) -> Iterable[AnyKey]:
+        index = self._sorted()
+        return index.irange(*span, (True, False), reverse) if index else ()
+
+    def count(self, span: Span) -> int:
+        index, (start, end) = self._sorted(), span
+        if not index:
+            return 0
+        count: int = (len(index) if end is None else index.bisect_left(end)) - index.bisect_left(start)
+        return max(0, count)
+
+    def remove(self, span: Span) -> None:
+        if index := self._sorted():
+            index.remove_sorted(list(self.keys(span)))
+
+
 class TxnDraft:
     """The accumulated changes of a transaction while its steps are evaluated."""
 
@@ -159,8 +199,9 @@ class TxnDraft:
         self._deleted_spans: list[Span] = []
         """The deleted spans, sorted and disjoint. Their keys are enumerated only at the end, so that a rejected
         transaction costs no more than its read limit, however many keys it would delete."""
-        self._created_keys: list[AnyKey] = []
-        """Keys that the transaction creates."""
+        self._created_keys = _KeySet()
+        self._deleted_keys = _KeySet()
+        """The keys that were deleted one by one, and are in no deleted span."""
         self._history = history
         self._records = history.records
         self._feature_level = feature_level
@@ -169,6 +210,10 @@ class TxnDraft:
         self._wall_ms = wall_ms
         self._max_records, self._max_bytes = read_limits(feature_level)
         self.records_visited = self.bytes_returned = 0
+        self._has_large_limits = feature_level >= features.LARGE_REQUESTS
+        self._step_count = 0
+        self._exempt_bytes = 0
+        """The largest record, if it exceeds the default request size. It does not count towards the limit."""
         self._progress_report_threshold = PROGRESS_INTERVAL_KEYS
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
@@ -200,6 +245,12 @@ class TxnDraft:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
         results = []
         for step in steps:
+            self._step_count += 1
+            if self._step_count > DEFAULT_MAX_TXN_STEPS and self._has_large_limits:
+                self._max_records += READ_RECORDS_PER_TXN_STEP
+                self._max_bytes += READ_BYTES_PER_TXN_STEP
+                if not self._step_count % PROGRESS_INTERVAL_KEYS:
+                    self._history.report_progress()
             op = parse_step(step)
             results.append(op.result_to_wire(self._handlers[step[STEP_NAME]](self, op)))
         return tuple(results)
@@ -242,6 +293,7 @@ class TxnDraft:
         if old_record is None:
             return DeleteResult(0, None)
         self.changes[step.key] = None
+        self._deleted_keys.unsorted_keys.append(step.key)
         return DeleteResult(1, self._prepare_record_for_result(old_record) if step.prev else None)
 
     @DeletePrefixOp.handler(_handlers)
@@ -267,25 +319,27 @@ class TxnDraft:
         self._add_read_cost_of_prior_writes()
         count = self._reserved_keys.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
-        self._deleted_spans = intersect([*self._deleted_spans, span], ("", None))
+        neighbors = self._find_deleted_spans_near(span)
+        self._deleted_spans[neighbors] = intersect([*self._deleted_spans[neighbors], span], ("", None))
+        self._deleted_keys.remove(span)
         return count
+
+    def _find_deleted_spans_near(self, span: Span) -> slice:
+        """Return a slice of `_deleted_spans` with all that overlap or touch `span`, and at most one more."""
+        spans, (start, end) = self._deleted_spans, span
+        first = max(0, bisect_left(spans, start, key=itemgetter(0)) - 1)
+        return slice(first, len(spans) if end is None else bisect_right(spans, end, first, key=itemgetter(0)))
 
     def _count_deleted(self, span: Span) -> int:
         """How many keys in this span the earlier steps delete."""
         if not self.changes:
             return 0
-        deleted_subspans = intersect(self._deleted_spans, span)
+        deleted_subspans = intersect(self._deleted_spans[self._find_deleted_spans_near(span)], span)
         if self._feature_level >= features.LARGE_TRANSACTIONS:
-            self._consume_read_budget(
-                0,
-                _READ_COST_PER_DELETED_SPAN * len(deleted_subspans)
-                + len(self._deleted_spans) // _READ_COST_PER_DELETED_SPAN,
-            )
+            search_cost = 0 if self._has_large_limits else len(self._deleted_spans) // _READ_COST_PER_DELETED_SPAN
+            self._consume_read_budget(0, _READ_COST_PER_DELETED_SPAN * len(deleted_subspans) + search_cost)
         count = sum([self._reserved_keys.count_unreserved(self._history, *subspan) for subspan in deleted_subspans])
-        for key, record in self.changes.items():
-            if record is None and not isinstance(key, tuple) and contains(span, key):
-                count += not self._is_in_deleted_span(key)
-        return count
+        return count + self._deleted_keys.count(span)
 
     @AllocateIdOp.handler(_handlers)
     def _allocate_id(self, step: AllocateIdOp) -> AllocateIdResult:
@@ -314,7 +368,7 @@ class TxnDraft:
     def _write(self, key: AnyKey, value: bytes, lease: int) -> tuple[Record | None, Record]:
         old_record = self._records.get(key)
         if old_record is None:
-            self._created_keys.append(key)
+            self._created_keys.unsorted_keys.append(key)
         record = self.changes[key] = next_version(old_record, key, value, self._revision, lease, self._wall_ms)
         return old_record, record
 
@@ -360,14 +414,14 @@ class TxnDraft:
                 without_value(record) if keys_only else self._to_client_visible_record(record)
                 for record in records[:limit]
             ]
-            self._consume_read_budget(sum(map(wire_bytes, records)), 0)
+            for record in records:
+                self._consume_read_budget(wire_bytes(record), 0)
         return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""
         if revision is None:
-            created_count = sum([contains(span, key) for key in self._created_keys])
-            return self._history.count(*span) + created_count - self._count_deleted(span)
+            return self._history.count(*span) + self._created_keys.count(span) - self._count_deleted(span)
         count = 0
         for _ in self._iter_records(span, revision):
             self._consume_read_budget(0)
@@ -392,7 +446,7 @@ class TxnDraft:
         records: Iterable[Record | None]
         if revision is None:
             keys = history.keys(*span, reverse)
-            created_keys = sorted([key for key in self._created_keys if contains(span, key)], reverse=reverse)
+            created_keys = self._created_keys.keys(span, reverse)
             records = map(self._current_record, merge(keys, created_keys, reverse=reverse) if created_keys else keys)
         else:
             records = (history.record_at(key, revision) for key in history.retained_keys(*span, reverse))
@@ -422,17 +476,19 @@ class TxnDraft:
         return self._to_client_visible_record(record)
 
     def _add_read_cost_of_prior_writes(self) -> None:
-        if self._feature_level >= features.LARGE_TRANSACTIONS:
+        if features.LARGE_TRANSACTIONS <= self._feature_level < features.LARGE_REQUESTS:
             self._consume_read_budget(0, len(self.changes) // _CHANGES_PER_READ_COST_UNIT)
 
     def _consume_read_budget(self, size: int, records: int = 1) -> None:
         """Charge a read to the transaction's limits. Raises RequestTooLarge if a limit is exceeded."""
         self.records_visited += records
         self.bytes_returned += size
+        if size > DEFAULT_MAX_REQUEST_BYTES and self._has_large_limits:
+            self._exempt_bytes = max(self._exempt_bytes, size)
         if self.records_visited > self._progress_report_threshold:
             self._progress_report_threshold = self.records_visited + PROGRESS_INTERVAL_KEYS
             self._history.report_progress()
-        if self.records_visited > self._max_records or self.bytes_returned > self._max_bytes:
+        if self.records_visited > self._max_records or self.bytes_returned - self._exempt_bytes > self._max_bytes:
             raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
 

@@ -32,7 +32,9 @@ BUFFER_DIVISOR = 32
 """Each of `_BUFFER_SETTINGS` is at most this fraction of the limit."""
 HISTORY_DIVISOR = 2
 """The history is at most this fraction of the largest store, or else overwriting a few keys would fill the memory."""
-_BUFFER_SETTINGS = ("log_cache_bytes", "unacked_write_max_bytes", "unapplied_max_bytes", "waiting_max_bytes")
+_BUFFER_SETTINGS = (
+    "log_cache_bytes", "unacked_write_max_bytes", "unapplied_max_bytes", "waiting_max_bytes", "max_request_bytes",
+)  # fmt: skip
 
 
 def apply_limit_setting(config: Config, system_limit: MemoryLimit | None) -> MemoryLimit | None:

@@ -32,7 +32,7 @@ from danube_raft.raft.progress import PROBE, REPLICATE, SNAPSHOT, PeerProgress
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import LEADER, LeaderState, RaftState
 from danube_raft.wire import peer
-from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, ORIGIN_NODE_ID, Entry
+from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, LARGE_ENTRY_BYTES, ORIGIN_NODE_ID, Entry
 
 OVERLOADED = Rejection("overloaded", 0)
 MAX_SEND_DELAY_MS = 5
@@ -68,7 +68,8 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     pending_transfer = state.as_leader.transfer
     if pending_transfer is not None:
         return Rejection(transfer.TRANSFERRING, pending_transfer.target)
-    size = len(payload) + ENTRY_OVERHEAD_BYTES
+    # A large entry may overshoot a window. Under a steady load it would otherwise never fit.
+    size = min(len(payload) + ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES)
     uncommitted_bytes = state.uncommitted.size_bytes
     if uncommitted_bytes and uncommitted_bytes + size > config.uncommitted_max_bytes:
         return OVERLOADED
@@ -411,6 +412,9 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
     if prev_index < state.log.purged_index:
         progress.become_snapshot()
         return
+    if progress.state == PROBE and entries and len(entries[0].payload) > LARGE_ENTRY_BYTES:
+        # A probe is repeated with every heartbeat, and the copies would fill the link and the memory.
+        entries = ()
     prev_term = state.log.term(prev_index)
     commit_index, time_ms = state.commit_index, state.clock.time_ms
     offer_index = _offer_index(state, peer_id, progress, prev_index + len(entries))

@@ -19,8 +19,11 @@ from typing import NamedTuple
 
 from danube_raft.raft.output import PeerMessage
 from danube_raft.wire import local
-from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, Entry, HardState
+from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entry, HardState
 from danube_raft.wire.peer import AppendReply
+
+MIN_DISK_BYTES_PER_MS = 4_000
+"""A disk that writes a large entry at this rate does not count as stalled."""
 
 
 class InflightWrite(NamedTuple):
@@ -31,6 +34,8 @@ class InflightWrite(NamedTuple):
     truncate_from: int
     size_bytes: int
     issued_at: int
+    due_at: int
+    """When a working disk has completed the write, if only large entries take time."""
 
 
 class HeldMessage(NamedTuple):
@@ -127,13 +132,20 @@ class LogWrites:
         """The next write, if `is_dirty`."""
         self.seq += 1
         write = local.Write(self.seq, self._truncate_from, tuple(self._pending_entries), self._hard_state)
-        self.inflight.append(InflightWrite(self.seq, last_index, self._truncate_from, self._pending_bytes, now))
+        due_at = self._next_write_starts_at(now)
+        if self._pending_bytes > LARGE_ENTRY_BYTES:
+            sizes = [len(entry.payload) for entry in write.entries]
+            due_at += sum([size for size in sizes if size > LARGE_ENTRY_BYTES]) // MIN_DISK_BYTES_PER_MS
+        self.inflight.append(InflightWrite(self.seq, last_index, self._truncate_from, self._pending_bytes, now, due_at))
         self._pending_entries.clear()
         self._pending_bytes = 0
         self._truncate_from = 0
         self._hard_state = None
         self.is_dirty = False
         return write
+
+    def _next_write_starts_at(self, now: int) -> int:
+        return max(now, self.inflight[-1].due_at) if self.inflight else now
 
     def issue_snapshot_install(self, now: int, last_index: int) -> int:
         """The seq of a snapshot's installation, after all writes that were taken.
@@ -142,7 +154,7 @@ class LogWrites:
         """
         assert not self.is_dirty, "the pending write must be issued first"
         self.seq += 1
-        self.inflight.append(InflightWrite(self.seq, last_index, 0, 0, now))
+        self.inflight.append(InflightWrite(self.seq, last_index, 0, 0, now, self._next_write_starts_at(now)))
         return self.seq
 
     def reset(self, index: int) -> None:
@@ -176,8 +188,8 @@ class LogWrites:
         return released_messages
 
     def is_stalled(self, now: int, timeout_ms: int) -> bool:
-        """Whether the disk has not acknowledged the oldest write for longer than `timeout_ms`."""
-        return bool(self.inflight) and now - self.inflight[0].issued_at > timeout_ms
+        """Whether the disk has not acknowledged the oldest write `timeout_ms` after it was due."""
+        return bool(self.inflight) and now - self.inflight[0].due_at > timeout_ms
 
 
 def _supersedes(newer: PeerMessage, older: PeerMessage) -> bool:

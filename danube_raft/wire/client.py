@@ -82,6 +82,8 @@ _REPLY_TYPES = (int,) * REPLY_RESULT
 STATUS_OK = 0
 UNCONFIRMED_FEATURE_LEVEL = "unconfirmed level"
 """The details of the `Timeout` with which a node rejects `auth_enable` until all members have confirmed the level."""
+LARGE_REQUEST_BELOW_LEVEL = "large request"
+"""The details of the `ProtocolVersion` for a write that needs `features.LARGE_REQUESTS`."""
 
 SESSION = "session"
 LINEARIZABLE = "linearizable"

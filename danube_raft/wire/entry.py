@@ -32,6 +32,8 @@ ORIGIN_SEQ: Final = 2
 
 ENTRY_OVERHEAD_BYTES = 64
 """Cost of an entry in addition to its payload, for every window that counts bytes."""
+LARGE_ENTRY_BYTES = 2 << 20
+"""An entry above this size holds one request that exceeds the default limit, and may take seconds to replicate."""
 
 
 class Entry(NamedTuple):

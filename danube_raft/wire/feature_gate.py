@@ -17,14 +17,17 @@ from danube_raft.errors import ProtocolVersion
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, is_user_name
 from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix, key_size
-from danube_raft.wire.client import Request, parse_operation
+from danube_raft.wire.client import LARGE_REQUEST_BELOW_LEVEL, Request, parse_operation
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import CompactOp, CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
 from danube_raft.wire.limits import (
+    DEFAULT_MAX_REQUEST_BYTES,
+    DEFAULT_MAX_TXN_STEPS,
     FIRST_NEGATIVE_LEASE_ID,
     LEVEL_2_MAX_NESTED_TXN_STEPS,
     LEVEL_2_MAX_TXN_DEPTH,
+    LEVEL_4_MAX_NESTED_TXN_STEPS,
     MAX_INTEGER,
     MAX_KEY_BYTES,
 )
@@ -34,6 +37,7 @@ from danube_raft.wire.transactions import (
     RangeStep,
     TxnOp,
     count_branch_items,
+    longest_list_length,
     parse_condition,
     parse_step,
 )
@@ -46,9 +50,11 @@ _LEVEL_1_STEP_ARGUMENTS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_
 _LEVEL_2_RANGE_STEP_ARGUMENTS = 13
 
 
-def check_write(request: Request, feature_level: int) -> None:
-    """Raise ProtocolVersion if a cluster at `feature_level` must not receive this write."""
+def check_write(request: Request, feature_level: int, size_bytes: int = 0) -> None:
+    """Raise ProtocolVersion if a cluster at `feature_level` must not receive this write of `size_bytes`."""
     op = parse_operation(request)
+    if feature_level < features.LARGE_REQUESTS and (use := next(_find_large_requests(op, size_bytes), None)):
+        raise feature_level_error(use, features.LARGE_REQUESTS, LARGE_REQUEST_BELOW_LEVEL)
     if feature_level < op.declaration.feature_level:
         raise feature_level_error(f"the operation {op.declaration.name}", op.declaration.feature_level)
     for feature, find_uses in _RULES:
@@ -56,11 +62,12 @@ def check_write(request: Request, feature_level: int) -> None:
             raise feature_level_error(use, feature)
 
 
-def feature_level_error(use: str, feature: int) -> ProtocolVersion:
+def feature_level_error(use: str, feature: int, details: str | None = None) -> ProtocolVersion:
     """Build the error for a use of a feature that the cluster lacks."""
     return ProtocolVersion(
         f"{use} needs feature level {feature}, which the cluster reaches after all nodes run this version; "
-        "`danube-raft node status -o simple` shows the level"
+        "`danube-raft node status -o simple` shows the level",
+        details,
     )
 
 
@@ -163,6 +170,16 @@ def _find_large_transactions(op: Operation[Any]) -> Iterator[str]:
 def _find_snapshot_permission(op: Operation[Any]) -> Iterator[str]:
     if isinstance(op, UserSetOp) and op.snapshot:
         yield "the snapshot permission"
+
+
+def _find_large_requests(op: Operation[Any], size_bytes: int) -> Iterator[str]:
+    if size_bytes > DEFAULT_MAX_REQUEST_BYTES:
+        yield f"a request of more than {DEFAULT_MAX_REQUEST_BYTES} bytes"
+    if isinstance(op, TxnOp):
+        if longest_list_length(op) > DEFAULT_MAX_TXN_STEPS:
+            yield f"a transaction with more than {DEFAULT_MAX_TXN_STEPS} conditions or operations"
+        if max(map(count_branch_items, (op.then, op.else_))) > LEVEL_4_MAX_NESTED_TXN_STEPS:
+            yield f"a branch with more than {LEVEL_4_MAX_NESTED_TXN_STEPS} nested items"
 
 
 _RULES: tuple[tuple[int, Rule], ...] = (

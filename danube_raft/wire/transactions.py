@@ -24,7 +24,7 @@ deleted, so the order of the writes does not matter.
 """
 
 import operator
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
@@ -49,7 +49,7 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
-from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH
+from danube_raft.wire.limits import MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -234,6 +234,15 @@ def count_branch_items(branch: Branch) -> int:
     return item_count
 
 
+def longest_list_length(txn: "TxnOp | ReadTxnOp") -> int:
+    """The length of the longest list of conditions or steps, at any depth. `max_txn_ops` limits it."""
+    length = max(len(txn.compare), len(txn.then), len(txn.else_))
+    for step in txn.then + txn.else_:
+        if step[STEP_NAME] == TXN:
+            length = max(length, longest_list_length(parse_nested_txn(step)))
+    return length
+
+
 # ---------------------------------------------------------------- validators, see `arguments`
 
 
@@ -340,78 +349,85 @@ def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
 def _check_list(arg_name: str, value: Any) -> WireArray:
     if type(value) is not tuple:
         raise InvalidArgument(f"{arg_name} must be a list")
-    if len(value) > DEFAULT_MAX_TXN_STEPS:
-        raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {DEFAULT_MAX_TXN_STEPS}")
+    if len(value) > MAX_TXN_STEPS:
+        raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {MAX_TXN_STEPS}")
     return value
 
 
-class _WriteSet:
-    """What a branch writes."""
+_OWN_PUTS, _OWN_DELETES = -1, -2
 
-    __slots__ = ("counters", "deleted_keys", "deleted_spans", "put_keys")
+
+class _WriteSet:
+    """What a branch writes, and which of its parts writes it.
+
+    The parts are the branch's own puts, its own deletes, and each nested transaction. Only writes of different parts
+    can conflict, because a nested transaction has been checked by itself, and executes only one of its branches.
+    """
+
+    __slots__ = ("deleted_keys", "deleted_spans", "part_by_counter", "part_by_put_key")
 
     def __init__(self) -> None:
-        self.put_keys: set[AnyKey] = set()
-        self.counters: set[str] = set()
-        self.deleted_keys: set[AnyKey] = set()
-        self.deleted_spans: list[tuple[AnyKey, AnyKey | None]] = []
+        self.part_by_put_key: dict[AnyKey, int] = {}
+        self.part_by_counter: dict[AnyKey, int] = {}
+        self.deleted_keys: list[tuple[AnyKey, int]] = []
+        self.deleted_spans: list[tuple[AnyKey, AnyKey | None, int]] = []
 
-    def check_no_conflict(self, arg_name: str, other: "_WriteSet") -> None:
-        """Raise DuplicateKey if one of the two sets puts a key that the other puts or deletes."""
-        if self.put_keys & other.put_keys or self.counters & other.counters:
-            raise DuplicateKey(f"{arg_name} writes the same key twice")
-        self.check_not_deleted_by(arg_name, other)
-        other.check_not_deleted_by(arg_name, self)
+    def add_nested(self, arg_name: str, nested: "_WriteSet", part: int) -> None:
+        """Add the writes of a nested branch. Raises DuplicateKey if another part puts one of its keys."""
+        for part_by_key, keys in (
+            (self.part_by_put_key, nested.part_by_put_key),
+            (self.part_by_counter, nested.part_by_counter),
+        ):
+            for key in keys:
+                if part_by_key.setdefault(key, part) != part:
+                    raise DuplicateKey(f"{arg_name} writes the same key twice")
+        self.deleted_keys += [(key, part) for key, _ in nested.deleted_keys]
+        self.deleted_spans += [(start, end, part) for start, end, _ in nested.deleted_spans]
 
-    def check_not_deleted_by(self, arg_name: str, other: "_WriteSet") -> None:
-        """Raise DuplicateKey if this set puts a key that `other` deletes."""
-        if self.put_keys & other.deleted_keys:
-            raise DuplicateKey(f"{arg_name} writes the same key twice")
-        keys = sorted(self.put_keys) if other.deleted_spans else []
-        for start, end in other.deleted_spans:
+    def check_deletes(self, arg_name: str) -> None:
+        """Raise DuplicateKey if one part puts a key that another part deletes."""
+        part_by_key = self.part_by_put_key
+        for key, part in self.deleted_keys:
+            if part_by_key.get(key, part) != part:
+                raise DuplicateKey(f"{arg_name} writes the same key twice")
+        if not self.deleted_spans:
+            return
+        keys = sorted(part_by_key)
+        parts = [part_by_key[key] for key in keys]
+        run_ends = [index for index in range(1, len(keys)) if parts[index] != parts[index - 1]] + [len(keys)]
+        for start, end, part in self.deleted_spans:
             index = bisect_left(keys, start)
+            if index < len(keys) and parts[index] == part:
+                index = run_ends[bisect_right(run_ends, index)]
             if index < len(keys) and (end is None or keys[index] < end):
                 raise DuplicateKey(f"{arg_name} writes a key and also deletes a range that contains it")
 
-    def update(self, other: "_WriteSet") -> None:
-        """Add the writes of `other`."""
-        self.put_keys |= other.put_keys
-        self.counters |= other.counters
-        self.deleted_keys |= other.deleted_keys
-        self.deleted_spans += other.deleted_spans
-
 
 def _collect_writes(arg_name: str, branch: Branch) -> _WriteSet:
-    """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it.
-
-    Only one branch of a nested transaction is executed, so its two branches may write the same keys.
-    """
+    """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it."""
     writes, put_count = _WriteSet(), 0
     nested_txns: list[TxnOp] = []
     for step in map(parse_step, branch):
         if isinstance(step, PutStep):
-            writes.put_keys.add(step.key)
+            writes.part_by_put_key[step.key] = _OWN_PUTS
             put_count += 1
         elif isinstance(step, AllocateIdOp):
-            writes.counters.add(step.counter)
+            writes.part_by_counter[step.counter] = _OWN_PUTS
             put_count += 1
         elif isinstance(step, DeleteOp):
-            writes.deleted_keys.add(step.key)
+            writes.deleted_keys.append((step.key, _OWN_DELETES))
         elif isinstance(step, DeletePrefixOp):
-            writes.deleted_spans.append(prefix_range(step.prefix))
+            writes.deleted_spans.append((*prefix_range(step.prefix), _OWN_DELETES))
         elif isinstance(step, DeleteRangeStep):
-            writes.deleted_spans.append((step.start, step.end))
+            writes.deleted_spans.append((step.start, step.end, _OWN_DELETES))
         elif isinstance(step, TxnOp):
             nested_txns.append(step)
-    if len(writes.put_keys) + len(writes.counters) < put_count:
+    if len(writes.part_by_put_key) + len(writes.part_by_counter) < put_count:
         raise DuplicateKey(f"{arg_name} writes the same key twice")
-    writes.check_not_deleted_by(arg_name, writes)
-    for txn in nested_txns:
-        branch_writes = _collect_writes(arg_name, txn.then), _collect_writes(arg_name, txn.else_)
-        for nested_writes in branch_writes:
-            writes.check_no_conflict(arg_name, nested_writes)
-        for nested_writes in branch_writes:
-            writes.update(nested_writes)
+    for part, txn in enumerate(nested_txns):
+        for nested_branch in filter(None, (txn.then, txn.else_)):
+            writes.add_nested(arg_name, _collect_writes(arg_name, nested_branch), part)
+    writes.check_deletes(arg_name)
     return writes
 
 

@@ -70,11 +70,14 @@ class GrpcCall:
 
     def send(self, request):
         data = ParseDict(json.loads(_to_json(request)), self._method.request(), max_recursion_depth=999)
-        data = gzip.compress(data.SerializeToString(), 1) if self._use_gzip else data.SerializeToString()
-        data = bytes([self._use_gzip]) + len(data).to_bytes(4) + data
+        self.send_serialized(data.SerializeToString())
+
+    def send_serialized(self, data):
+        data = gzip.compress(data, 1) if self._use_gzip else data
+        data = memoryview(bytes([self._use_gzip]) + len(data).to_bytes(4) + data)
         while data and b"grpc-status" not in self._headers:
             if size := min(self._h2.local_flow_control_window(1), self._h2.max_outbound_frame_size):
-                self._h2.send_data(1, data[:size], len(data) <= size and not self._method.is_client_streaming)
+                self._h2.send_data(1, bytes(data[:size]), len(data) <= size and not self._method.is_client_streaming)
                 data = data[size:]
             else:
                 self._read()

@@ -155,8 +155,7 @@ def test_flags_become_settings(command_line, expected):
         ("--discovery-srv example.invalid", "cannot use discovery"),
         ("--proxy on", "v2 proxy"),
         ("--bcrypt-cost 11", "cost 10"),
-        ("--max-request-bytes 1000", "fixed at 1,572,864"),
-        ("--max-txn-ops 127", "fixed at 128"),
+        ("--max-concurrent-streams 100", "fixed at 10,000"),
         ("--enable-log-rotation", "not rotated"),
         ("--auth-token jwt,pub-key=/k", "another issuer"),
         ("--auth-token=", "simple or jwt"),
@@ -186,7 +185,7 @@ def test_unsafe_or_inconsistent_flags_are_rejected(command_line, message):
     "flag",
     [
         "--unsafe-no-fsync", "--force-new-cluster=false", "--wal-dir=", "--proxy=off", "--bcrypt-cost=4",
-        "--max-request-bytes=10485760", "--enable-v2=true", "--strict-reconfig-check=false", "--cors=*",
+        "--enable-v2=true", "--strict-reconfig-check=false", "--cors=*",
         "--feature-gates=InitialCorruptCheck=true", "--discovery-password=secret", "--peer-cert-file=/missing",
         "--cert-file=/missing",
     ],
@@ -308,11 +307,24 @@ def test_own_variables_and_file_override_the_flags(tmp_path, monkeypatch):
     ]
 
 
-@pytest.mark.parametrize(("flag", "warning_count"), [("--max-txn-ops=128", 0), ("--max-txn-ops=129", 1)])
+@pytest.mark.parametrize(
+    ("flag", "warning_count"), [("--max-concurrent-streams=10000", 0), ("--max-concurrent-streams=10001", 1)]
+)
 def test_limit_above_the_fixed_limit_is_a_warning(flag, warning_count):
     options = read_options([flag])
     build_config(options)
     assert (len(options.warnings), len(options.notices)) == (warning_count, 1 - warning_count)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected_bytes", "expected_ops", "warning_count"),
+    [(0, 1_572_864, 128, 0), (100, 100, 100, 0), (10**6, 10**6, 10**6, 1), (2**64 - 1, 2**64 - 1, 2**64 - 1, 2)],
+)
+def test_request_limits_start_with_any_value(value, expected_bytes, expected_ops, warning_count):
+    options = read_options([f"--max-request-bytes={value}", f"--max-txn-ops={value}"])
+    config = build_config(options)
+    assert (config.max_request_bytes, config.max_txn_ops) == (expected_bytes, expected_ops)
+    assert len(options.warnings) == warning_count
 
 
 @pytest.mark.parametrize("path", ["~/etcd", '"quoted"', "from-windows\r", "${DIR}"])

@@ -83,13 +83,13 @@ def test_txn_read_limit_rises_at_feature_level_3(steps):
 
 
 def test_many_range_steps_count_towards_the_read_limit(monkeypatch):
-    """Each one visits the earlier changes, so their cost is quadratic."""
+    """At feature levels 3 and 4, each one is charged for the earlier changes."""
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 1_000)
     groups = [
         [("delete_range", f"/{outer}/{inner}/", f"/{outer}/{inner}0") for inner in range(30)] for outer in range(30)
     ]
     with pytest.raises(errors.RequestTooLarge):
-        Driver().execute("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
+        Driver(level=4).execute("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import validate_before_sending
-from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER, MAX_TXN_STEPS
 
 
 @pytest.fixture
@@ -167,8 +167,8 @@ def test_txn_writing_a_key_twice_is_rejected(steps):
         (((("version", "/a", b"1"),), ()), errors.InvalidArgument),
         (((("version", "/a"),), ()), errors.InvalidArgument),
         (((("version", "", 1),), ()), errors.KeyEmpty),
-        (((), tuple(("get", "/a") for _ in range(DEFAULT_MAX_TXN_STEPS + 1))), errors.TooManyOperations),
-        ((tuple(("exists", "/a", True) for _ in range(DEFAULT_MAX_TXN_STEPS + 1)), ()), errors.TooManyOperations),
+        (((), (("get", "/a"),) * (MAX_TXN_STEPS + 1)), errors.TooManyOperations),
+        (((("exists", "/a", True),) * (MAX_TXN_STEPS + 1), ()), errors.TooManyOperations),
     ],
 )
 def test_malformed_txn_is_rejected(arguments, error):

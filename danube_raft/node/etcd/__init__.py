@@ -8,6 +8,7 @@
     auth/         the Auth service, logins, and the credentials of each request
     queue_scan.py     finds a waiter in a lock queue that is too long for the node's index
     txn.py        transactions
+    request_limits.py     etcd's limits on the size of a request
     watches/      the Watch service
     range_stream.py   a range, sent page by page
     snapshot.py, snapshot_export.py   snapshots in etcd's file format, and the child process that writes them

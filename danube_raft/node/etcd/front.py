@@ -32,6 +32,7 @@ from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
 from danube_raft.node.etcd.monitoring import serve_monitoring
 from danube_raft.node.etcd.node_link import NodeLink
+from danube_raft.node.etcd.request_limits import max_message_bytes
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
@@ -109,6 +110,7 @@ class EtcdRouter:
 
     def __init__(self, link: NodeLink, has_cluster_key: bool, metrics: FetchMetrics | None = None) -> None:
         self._config = link.config
+        self._max_message_bytes = max_message_bytes(link.config)
         self._fetch_metrics = metrics
         allowed_hosts = {host.strip() for host in link.config.etcd_host_whitelist.split(",")} - {""}
         self._allowed_hosts = set() if "*" in allowed_hosts else allowed_hosts
@@ -118,6 +120,7 @@ class EtcdRouter:
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
+            "/etcdserverpb.KV/Txn": partial(serve_unary, partial(txn.txn, max_txn_ops=link.config.max_txn_ops)),
             "/etcdserverpb.Lease/LeaseKeepAlive": lease.KeepAliveCalls().serve,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
@@ -136,6 +139,7 @@ class EtcdRouter:
         """Serve a request."""
         fields = exchange.headers.fields
         path = fields[":path"].partition("?")[0]
+        exchange.max_message_bytes = self._max_message_bytes
         if "origin" in fields:
             # Any web page can make a browser send a POST, from loopback or with the user's certificate. Browsers add
             # this header to every such request.

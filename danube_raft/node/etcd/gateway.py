@@ -16,9 +16,8 @@ from typing import Any, Final
 
 from google.protobuf import json_format
 
-from danube_raft.grpc.call import Status
+from danube_raft.grpc.call import Status, describe_oversized_message
 from danube_raft.grpc.exchange import Exchange, HeaderFields, ignore
-from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 from danube_raft.node.etcd.messages import METHODS
 
 _METHOD_BY_PATH: Final = {
@@ -91,6 +90,8 @@ HTTP_STATUS_BY_GRPC_STATUS: Final = {
     Status.DATA_LOSS: 500,
     Status.UNKNOWN: 500,
 }
+JSON_BYTES_PER_PROTOBUF_BYTE: Final = 3
+"""A body may be this much larger than a gRPC message, because of base64 and the names of the fields."""
 _JSON_HEADERS: Final = {"content-type": "application/json"}
 _WHITESPACE_PATTERN: Final = re.compile(r"\s*")
 _BASE64_PATTERN: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
@@ -143,6 +144,8 @@ class JsonCall:
         self._method = METHODS[path]
         self._body_chunks: list[bytes] = []
         self._body_bytes = 0
+        self._max_protobuf_bytes = exchange.max_message_bytes
+        exchange.max_message_bytes *= JSON_BYTES_PER_PROTOBUF_BYTE
         self._has_sent_headers = False
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
@@ -153,8 +156,12 @@ class JsonCall:
 
     def _receive(self, data: bytes) -> None:
         self._body_bytes += len(data)
-        if self._body_bytes > MAX_MESSAGE_BYTES or not self.exchange.set_partial_bytes(self._body_bytes):
-            self.finish(status=Status.RESOURCE_EXHAUSTED, text="the request is too large")
+        if self._body_bytes > (max_bytes := self.exchange.max_message_bytes):
+            self.finish(
+                status=Status.RESOURCE_EXHAUSTED, text=f"the request body is too large: the limit is {max_bytes} bytes"
+            )
+        elif not self.exchange.set_partial_bytes(self._body_bytes):
+            self.finish(status=Status.RESOURCE_EXHAUSTED, text="too many incomplete requests on this connection")
         else:
             self._body_chunks.append(data)
 
@@ -166,7 +173,12 @@ class JsonCall:
             while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
                 value, offset = decoder.raw_decode(text, offset)
                 offset = _WHITESPACE_PATTERN.match(text, offset).end()  # type: ignore[union-attr]
-                self.on_message(self._parse_message(value))
+                message = self._parse_message(value)
+                size_bytes = self.exchange.message_bytes = message.ByteSize()
+                if size_bytes > self._max_protobuf_bytes:
+                    error_text = describe_oversized_message(size_bytes, self._max_protobuf_bytes)
+                    self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_text)
+                self.on_message(message)
         except (ValueError, TypeError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
             return

@@ -31,7 +31,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
-from danube_raft.errors import Overloaded, Uncertain
+from danube_raft.errors import Overloaded, RequestTooLarge, Uncertain
 from danube_raft.node.etcd.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
@@ -57,6 +57,7 @@ from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
+    MAX_COMMAND_BYTES,
     MAX_REQUEST_DURATION_MS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
 )
@@ -91,6 +92,8 @@ RECONNECT_INTERVAL_MS = 20
 CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
+_TOO_LARGE_MESSAGE: Final = f"the limit is {MAX_COMMAND_BYTES} bytes after the translation for the node"
+TOO_LARGE_REPLY: Final = (VERSION, 0, RequestTooLarge.code, 0, 0, 0, 0, _TOO_LARGE_MESSAGE, None)
 
 
 log = logging.getLogger("danube_raft.etcd")
@@ -232,6 +235,11 @@ class NodeLink:
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
         packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
+        if len(packed) > GUARANTEED_FRAME_BYTES:
+            self._pack = codec.packer()  # A packer never shrinks its buffer.
+            if len(packed) > MAX_COMMAND_BYTES:
+                self._loop.call_soon(_invoke_reply_callback, callback, TOO_LARGE_REPLY)
+                return request_id
         self._pending_requests[request_id] = (
             callback,
             monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,

@@ -17,6 +17,7 @@ from danube_raft.kv.results import ALARM_ACTIVE, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.wire.client import (
+    LARGE_REQUEST_BELOW_LEVEL,
     REPLY_CLUSTER_ID,
     REPLY_NODE_ID,
     REPLY_REVISION,
@@ -159,8 +160,14 @@ def translate_error(reply: WireReply) -> EtcdError:
         )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         status_and_text = LOGIN_ERRORS.get(details, status_and_text)
-    elif code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL:
+    elif (code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL) or (
+        code == errors.ProtocolVersion.code and details == LARGE_REQUEST_BELOW_LEVEL
+    ):
         status_and_text = Status.FAILED_PRECONDITION, message
+    elif code in (errors.RequestTooLarge.code, errors.TooManyOperations.code):
+        # The port has applied etcd's own limits (`request_limits.py`), so the message names one that etcd lacks.
+        status, text = _ERRORS_BY_CODE[code]
+        status_and_text = status, f"{text}: {message}"
     elif code == errors.Rejected.code and details == ALARM_ACTIVE:
         status_and_text = Status.DATA_LOSS, "corrupt cluster"
     status, text = status_and_text or (Status.INVALID_ARGUMENT, str(message))

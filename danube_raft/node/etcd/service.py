@@ -31,10 +31,11 @@ from danube_raft.node.etcd.records import (
     server_error,
     translate_error,
 )
+from danube_raft.node.etcd.request_limits import find_write_size_error
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
-from danube_raft.wire.declarations import Operation
+from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
 from danube_raft.wire.lease_operations import LockWaiterOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -153,6 +154,7 @@ class Execution:
         "_request_id",
         "_retryable_request",
         "_timeout_ms",
+        "write_error",
     )
 
     def __init__(
@@ -174,6 +176,8 @@ class Execution:
         """The operation name and the ID of the last request."""
         self._retryable_request: NodeRequest | None = None
         """The last request, while it is still eligible for one retry after a denial."""
+        self.write_error: EtcdError | None = None
+        """Fails the procedure instead of its first write."""
 
     def cancel(self) -> None:
         """Handle the loss of the client.
@@ -205,6 +209,8 @@ class Execution:
                 node_request = self._procedure.throw(self._client.translate_error(reply))
             else:
                 node_request = self._procedure.send(reply)
+            if self.write_error is not None and node_request.operation.declaration.kind == WRITE:
+                node_request = self._procedure.throw(self.write_error)
         except StopIteration as stop:
             self._last_op_name = ""
             self._on_result(stop.value)
@@ -270,6 +276,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         except EtcdError as error:
             on_error(error)
             return
+        execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
         exchange.on_close = execution.cancel
         execution.step(None)
 

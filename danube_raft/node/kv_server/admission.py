@@ -29,12 +29,13 @@ from danube_raft.errors import (
     NoLeader,
     NoSpace,
     RequestTooLarge,
+    TooManyOperations,
 )
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
-from danube_raft.node.handler import CLIENTS, OpenPort
+from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -43,13 +44,23 @@ from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
-from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, MIN_REVISION_CLUSTER_ID, OP, STALE, parse_operation
+from danube_raft.wire.client import (
+    CLIENT_ID,
+    CONSISTENCY,
+    MIN_REVISION,
+    MIN_REVISION_CLUSTER_ID,
+    OP,
+    SERIAL,
+    STALE,
+    parse_operation,
+)
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
-from danube_raft.wire.limits import BACKUP_LEASE_ID, DEFAULT_MAX_REQUEST_BYTES
+from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
 from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.transactions import ReadTxnOp, TxnOp, count_branch_items, longest_list_length
 
 UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
@@ -60,8 +71,20 @@ FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
 _OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
 """Their results contain records, so they need the same up-to-date state and permissions as a read."""
+_TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
+MIN_LARGE_TXN_BYTES = 64 << 10
+BYTES_PER_TXN_ITEM = 128
+"""A condition or step takes as much memory on its way as this many bytes of a value."""
 
 log = logging.getLogger("danube_raft.kv_server")
+
+
+def _weigh_write(request: ClientRequest) -> int:
+    """The size of a write, as it counts towards the memory."""
+    op = parse_operation(request.fields)
+    if not isinstance(op, TxnOp):
+        return request.size
+    return request.size + BYTES_PER_TXN_ITEM * (len(op.compare) + count_branch_items(op.then + op.else_))
 
 
 class Admission(Service):
@@ -77,6 +100,8 @@ class Admission(Service):
         self._replica = replica
         self._memory = memory
         self._batches = batches
+        self._max_request_bytes = replica.config.native_max_request_bytes
+        self._max_txn_ops = replica.config.native_max_txn_ops
         self._catch_up_target_index = UNKNOWN_INDEX
         """Reads are served once everything up to this index is applied."""
         self._send_read_index_at = NEVER
@@ -109,11 +134,9 @@ class Admission(Service):
         op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
+        if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
+            self._check_request_limits(request, op_kind == WRITE)
         if op_kind == WRITE:
-            if request.size > DEFAULT_MAX_REQUEST_BYTES:
-                raise RequestTooLarge(
-                    f"the request has {request.size} bytes, over the limit of {DEFAULT_MAX_REQUEST_BYTES}"
-                )
             if self._replica.machine.feature_level < FEATURE_LEVEL:
                 self._check_feature_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
@@ -125,6 +148,37 @@ class Admission(Service):
         if not (can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
 
+    def _check_request_limits(self, request: ClientRequest, is_write: bool) -> None:
+        """Raise RequestTooLarge or TooManyOperations if the request exceeds this node's limits (`wire/limits.py`)."""
+        op = parse_operation(request.fields)
+        op_count = longest_list_length(op) if isinstance(op, TxnOp | ReadTxnOp) else 0
+        is_too_large = is_write and request.size > self._max_request_bytes
+        if not is_too_large and op_count <= self._max_txn_ops:
+            return
+        if request.size <= MAX_COMMAND_BYTES and self._is_admitted_elsewhere(request):
+            return
+        if is_too_large:
+            raise RequestTooLarge(
+                f"the request has {request.size} bytes, over the limit of {self._max_request_bytes} (max_request_bytes)"
+            )
+        raise TooManyOperations(
+            f"the transaction has {op_count} conditions or steps in a list, over the limit of {self._max_txn_ops} "
+            "(max_txn_ops)"
+        )
+
+    def _is_admitted_elsewhere(self, request: ClientRequest) -> bool:
+        """Whether the etcd port has applied the limits in etcd's terms, or this is the retry of an applied write."""
+        if any(unpack_caller(request.envelope)):
+            return True
+        client_id, serial = request.fields[CLIENT_ID] or 0, request.fields[SERIAL]
+        if serial is None:
+            return False
+        # The write of an admin has no access key in its session.
+        sessions = self._replica.machine.sessions
+        return any(
+            sessions.may_have_applied_request(session, serial) for session in (client_id, (request.key, client_id))
+        )
+
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
         machine = self._replica.machine
@@ -132,7 +186,7 @@ class Admission(Service):
         # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
         if is_unnamed and self._replica.identity.node_id not in machine.member_ids:
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
-        feature_gate.check_write(request.fields, machine.feature_level)
+        feature_gate.check_write(request.fields, machine.feature_level, request.size)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.
@@ -140,7 +194,8 @@ class Admission(Service):
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
         pending_write_bytes = self._batches.waiting_bytes
-        fits_window = pending_write_bytes + request.size <= self._memory.write_window_bytes
+        write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
+        fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
         if (fits_window and not self._space_status.low) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         if self._space_status.read_only_index >= 0:
@@ -152,7 +207,7 @@ class Admission(Service):
             raise NoSpace("the disk is nearly full: delete keys or free disk space")
         # At most one backup lease exists, and a store that fills the memory needs its backups.
         if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
-            self._memory.check_growth(pending_write_bytes)
+            self._memory.check_growth(pending_write_bytes, write_bytes)
 
     # ---------------------------------------------------------------- catching up
 

@@ -80,6 +80,8 @@ APPLIED_REPORT_BYTES_DIVISOR = 16
 APPLY_PROGRESS_INTERVAL_NS = 1_000_000_000
 """Interval between progress reports while many entries are applied. After a restart, a single message can contain
 64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
+PROGRESS_REQUEST_BYTES = 64 << 10
+"""A request of this size may be a transaction that takes long to validate."""
 
 
 def _message_bytes(message: FromClient) -> int:
@@ -324,6 +326,8 @@ class KvServer(Handler):
                     timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
                 request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
+                if size >= PROGRESS_REQUEST_BYTES:
+                    self._report_progress()
                 self._serve(request, now)
         if framing_error:
             # The response is a debugging aid for authors of client libraries.

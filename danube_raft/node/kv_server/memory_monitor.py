@@ -6,6 +6,7 @@
 Nodes admit writes independently, so each may have only an eighth of the remaining capacity in flight, or one write. A
 cluster has at most seven nodes. Beyond that window a write gets Overloaded, and at the capacity it gets NoSpace.
 `admission.py` exempts the writes that need no space, and `housekeeping.py` compacts the history of a full store.
+A large write must fit into the window by itself, because every node holds several copies while it replicates it.
 
 A node reports its capacity to consensus only after it has caught up. Otherwise a node that is too small even to load
 the store would stop the writes of the whole cluster during each of its attempts.
@@ -30,6 +31,7 @@ from danube_raft.node.memory_budget import (
 from danube_raft.node.readiness import describe_low_memory
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.memory import MemoryLimit
+from danube_raft.wire.entry import LARGE_ENTRY_BYTES
 from danube_raft.wire.local import MemoryCapacity, SpaceStatus
 from danube_raft.wire.status import KvStatus
 
@@ -88,10 +90,15 @@ class MemoryMonitor(Service):
         """Whether jobs pin more than their allowance. A compaction would then free little, and pin more."""
         return self._jobs.pinned_bytes > self.capacity_bytes // PINNED_DIVISOR
 
-    def check_growth(self, pending_write_bytes: int) -> None:
+    def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
         if self._replica.machine.state_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
             raise NoSpace(describe_low_memory(self._limiting_node_id, self.capacity_bytes))
+        if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
+            raise NoSpace(
+                f"node {self._limiting_node_id} has too little free memory to replicate a write of this size: send "
+                "smaller writes, or give the node more memory"
+            )
         if pending_write_bytes:
             raise Overloaded("the pending writes may fill the remaining memory; retry shortly")
 

@@ -17,6 +17,8 @@ from danube_raft.node.kv_server.requests import ClientRequest
 
 OWNER_SHARE_DIVISOR = 4
 """A single owner may use at most 1/OWNER_SHARE_DIVISOR of a queue limit."""
+LARGEST_REQUESTS_PER_OWNER = 4
+"""An owner's share grows with `max_request_bytes`, or else one large request would shut out the owner's others."""
 
 
 class RequestQueue(Protocol):
@@ -46,7 +48,9 @@ class QueueLimit:
         self.queues = list(queues)
         self._overloaded_message = overloaded_message
         self._max_commands = config.waiting_max_commands
-        self._max_bytes = config.waiting_max_bytes
+        self._max_bytes = (
+            config.waiting_max_bytes + OWNER_SHARE_DIVISOR * LARGEST_REQUESTS_PER_OWNER * config.added_request_bytes
+        )
         self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
         """One owner's share in requests. `bytes` is its share in bytes."""
         self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR

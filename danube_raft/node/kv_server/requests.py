@@ -30,10 +30,10 @@ from danube_raft.wire.client import (
 )
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import OperationT
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_REQUEST_DURATION_MS, MAX_TXN_STEPS
 
-MAX_ARRAY_ITEMS = 1_024
-"""Maximum length of an array in a request. The longest valid array is the 1,000 leases of `lease_keep_alive`."""
+MAX_ARRAY_ITEMS = MAX_TXN_STEPS
+"""Maximum length of an array in a request. The longest valid array is a branch of a transaction."""
 
 
 class ClientRequest(NamedTuple):
@@ -80,7 +80,7 @@ class BodySplitter:
     """
 
     def __init__(self, config: Config) -> None:
-        self._max_bytes = config.client_frame_max_bytes
+        self._max_bytes = max(config.client_frame_limit_bytes, MAX_COMMAND_BYTES)
         self._max_requests = config.body_max_requests
         self._unpacker = self._new_unpacker()
 
@@ -97,8 +97,8 @@ class BodySplitter:
         """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
         requests: list[tuple[Any, int]] = []
         framing_error = self._split(body, requests)
-        if framing_error:
-            # The decoder stopped somewhere inside the invalid part.
+        if framing_error or len(body) > GUARANTEED_FRAME_BYTES:
+            # The decoder stopped somewhere inside the invalid part, or its buffer has grown and would never shrink.
             self._unpacker = self._new_unpacker()
         return requests, framing_error
 

@@ -76,6 +76,8 @@ writes share an entry, and fewer can be pending."""
 MIN_VISITED_RECORDS_ESTIMATE = 256
 """Lower bound of that record estimate, because a range may grow before the write is applied."""
 
+BYTES_PER_RETRY_DELAY = 4 << 20
+
 LARGE_RESPONSE_BYTES = 4 << 10
 """A write response above this size goes through the read queue, and may be deferred to a later iteration."""
 
@@ -89,8 +91,8 @@ class Batch:
         "deadline",
         "first_proposed_at",
         "proposals_in_doubt",
-        "proposed_at",
         "request_sizes",
+        "retry_at",
         "seq",
         "size",
         "waiters",
@@ -107,9 +109,14 @@ class Batch:
         """Arrival time of the requests, taken at the end of their event-loop iteration."""
         self.first_proposed_at = NEVER
         """Time of the first proposal that was not rejected."""
-        self.proposed_at = -1
+        self.retry_at = 0
         self.proposals_in_doubt = 0
         """Number of proposals that this node has not rejected. If positive, the batch may be in some node's log."""
+
+    @property
+    def retry_delay_factor(self) -> int:
+        """A large batch takes long to commit, and each duplicate would delay it further."""
+        return 1 + self.size // BYTES_PER_RETRY_DELAY
 
 
 def cached_result(machine: Machine, command: Command) -> Result:
@@ -219,7 +226,7 @@ class BatchQueue:
         return self._has_leader and now >= self._overloaded_until
 
     def _propose(self, batch: Batch, now: int) -> Propose:
-        batch.proposed_at = now
+        batch.retry_at = now + self._config.propose_retry_ms * batch.retry_delay_factor
         batch.first_proposed_at = min(batch.first_proposed_at, now)
         batch.proposals_in_doubt += 1
         self.next_tick_at = min(self.next_tick_at, now + self._config.propose_retry_ms)
@@ -251,7 +258,7 @@ class BatchQueue:
             batch.first_proposed_at = NEVER
         if reason == "overloaded":
             self._overloaded_until = now + self._config.retry_min_ms
-        batch.proposed_at = now - self._config.propose_retry_ms + self._config.retry_min_ms
+        batch.retry_at = now + self._config.retry_min_ms * batch.retry_delay_factor
         self.next_tick_at = min(self.next_tick_at, now + self._config.retry_min_ms)
 
     def pop_applied(self, seq: int) -> Batch | None:
@@ -327,7 +334,7 @@ class BatchQueue:
                 del self.pending[seq]
                 self._release_queue_space(len(batch.commands), batch.size)
                 continue
-            retry_at = batch.proposed_at + self._config.propose_retry_ms
+            retry_at = batch.retry_at
             if self._has_leader and now >= retry_at and self._can_propose(now):
                 retried_proposals.append(self._propose(batch, now))
             elif self._has_leader:

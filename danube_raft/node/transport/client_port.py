@@ -46,6 +46,7 @@ from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_o
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.files import make_private
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
+from danube_raft.wire.limits import MAX_COMMAND_BYTES
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _SEND_MORE_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -173,7 +174,7 @@ class ClientPort:
         require_authentication(self.socket, keys, CLIENT_PORT_LABEL)
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = LINGER_MS
-        self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_max_bytes)
+        self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_limit_bytes)
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         # A client that reconnects with its own routing ID replaces its old connection. This is disabled with a cluster
         # key, because it would let any user hijack another user's responses.
@@ -240,7 +241,10 @@ class ClientPort:
 
     def _start_listening(self) -> None:
         if self._etcd_ipc_address:
+            # Each bind reads this option. The etcd process has already applied the limits to its clients' requests.
+            self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
             bind_or_connect(self.socket, self._etcd_ipc_address, bind=True)
+            self.socket.setsockopt(zmq.MAXMSGSIZE, self._config.client_frame_limit_bytes)
         if self._config.has_client_port:
             self._tcp_endpoint = listen(self.socket, self._config.client_listen)
         else:

@@ -326,7 +326,7 @@ class PeerPort:
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
         self.socket.rcvhwm = MAX_RECEIVE_QUEUE
-        self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
+        self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_limit_bytes)
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
         self._endpoints = [listen(self.socket, address) for address in config.raft_listen_addresses]

@@ -221,3 +221,11 @@ def test_expired_batch_overtaken_by_later_batch_is_not_reproposed():
     list(batches.flush(MAX_REQUEST_DURATION_MS - 1))
     assert batches.pop_applied(2) is not None
     assert list(batches.fence(2, MAX_REQUEST_DURATION_MS)) == []
+
+
+def test_large_batch_is_retried_later():
+    batches = queue_with_leader()
+    add_put(batches, 1, size=4 << 20)
+    (proposal_message,) = batches.flush(0)
+    assert batches.tick(2 * CONFIG.propose_retry_ms - 1) == ([], [])
+    assert batches.tick(2 * CONFIG.propose_retry_ms) == ([proposal_message], [])

@@ -1,0 +1,80 @@
+"""Members with different request limits, and the rules that keep a large request from harming them."""
+
+from dataclasses import replace
+
+import pytest
+from stepped_cluster import ClusterNode, SteppedCluster
+from stepped_node import SteppedNode
+
+from danube_raft import errors
+from danube_raft.config import MIB, Config
+from danube_raft.node.system.memory import MemoryLimit
+from danube_raft.wire import features
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
+
+RAISED = Config(max_request_bytes=32 * MIB, max_txn_ops=1_000)
+LARGE_PUT = "put", "/k", bytes(DEFAULT_MAX_REQUEST_BYTES)
+LARGE_TXN = "txn", (), tuple(("put", f"/k{number}", b"") for number in range(DEFAULT_MAX_TXN_STEPS + 1))
+NESTED_TXN = "txn", (), (LARGE_TXN,)
+LARGE_WRITES = [
+    pytest.param(LARGE_PUT, errors.RequestTooLarge, id="bytes"),
+    pytest.param(LARGE_TXN, errors.TooManyOperations, id="steps"),
+    pytest.param(NESTED_TXN, errors.TooManyOperations, id="nested"),
+]
+
+
+def serving_node(config, node_type=SteppedNode):
+    node = node_type(config)
+    node.advance(3_000)
+    assert node.machine.feature_level >= features.LARGE_REQUESTS
+    return node
+
+
+@pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
+def test_member_with_lower_limit_applies_write_and_serves_its_retry(write, error):
+    configs = RAISED, Config(), Config()
+    cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number, config in enumerate(configs, 1)], 1_000)
+    cluster.await_leader()
+    cluster.advance(3_000)
+    raised, default, _ = cluster.running_nodes()
+    assert cluster.call(default, *write, client_id=7, serial=1)[0] == error.code
+    response = cluster.call(raised, *write, client_id=7, serial=1)
+    cluster.advance(200)
+    assert (response[0], default.machine.revision) == (0, raised.machine.revision)
+    assert cluster.call(default, *write, client_id=7, serial=1) == response
+
+
+@pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
+def test_large_write_waits_for_its_feature_level(write, error):
+    for config, expected_error in ((RAISED, errors.ProtocolVersion), (Config(), error)):
+        node = serving_node(config)
+        node.machine.set_feature_level(features.LARGE_REQUESTS - 1)
+        assert node.call(*write)[0] == expected_error.code
+
+
+def test_lowered_limits_do_not_apply_to_native_clients():
+    node = serving_node(Config(max_request_bytes=10, max_txn_ops=1))
+    assert node.call("txn", (), LARGE_TXN[2][1:])[0] == 0
+
+
+def test_frames_fit_a_request_despite_the_settings_of_earlier_releases():
+    config = replace(RAISED, client_frame_max_bytes=2 * MIB, peer_frame_max_bytes=4 * MIB)
+    assert config.client_frame_limit_bytes > config.max_request_bytes
+    assert Config(peer_frame_max_bytes=4 * MIB).peer_frame_limit_bytes > MAX_COMMAND_BYTES
+
+
+def test_pending_large_write_does_not_shut_out_small_ones():
+    node = serving_node(replace(RAISED, waiting_max_bytes=MIB))
+    request_ids = [node.send(*LARGE_PUT), node.send("put", "/small", b"")]
+    node.settle()
+    assert [node.pop_replies(request_id)[0][2] for request_id in request_ids] == [0, 0]
+
+
+def test_large_write_needs_memory_for_its_copies():
+    class SmallNode(SteppedNode):
+        def read_memory_limit(self):
+            return MemoryLimit(240 * MIB, "cgroup")
+
+    node = serving_node(RAISED, SmallNode)
+    assert node.call("put", "/k", bytes(4 * MIB))[0] == errors.NoSpace.code
+    assert node.call("put", "/k", bytes(3 * MIB))[0] == 0
