@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from itertools import chain
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -80,6 +80,17 @@ def _decompress(data: bytes, encoding: str, max_bytes: int) -> bytes:
     return message
 
 
+class LargeMessage(Protocol):
+    """A message that is serialized in parts."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the parts."""
+
+    def take_parts(self) -> Iterator[bytes]:
+        """Yield the parts, once."""
+
+
 class Rpc(Protocol):
     """A call over gRPC or JSON. `on_message` receives each request message, and `on_end` is called after the last."""
 
@@ -99,11 +110,8 @@ class Rpc(Protocol):
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         """Complete the call with a status, optionally after a final message."""
 
-    def finish_with_parts(self, parts: deque[bytes]) -> None:
-        """Complete a unary call with a large message, without joining its parts. The call consumes `parts`.
-
-        Each part is a valid message. All parts but the first hold only elements of the same repeated field.
-        """
+    def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
+        """Complete the call with a large message. See `Exchange.finish_with_parts`."""
 
 
 class GrpcCall:
@@ -191,11 +199,11 @@ class GrpcCall:
             self.open()
         self.exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message)
 
-    def finish_with_parts(self, parts: deque[bytes]) -> None:
+    def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
         self.on_message = self.on_end = ignore
         self.open()
-        parts[0] = _MESSAGE_PREFIX_STRUCT.pack(0, sum(map(len, parts))) + parts[0]
-        self.exchange.finish_with_parts(parts, _OK_TRAILERS)
+        prefix = _MESSAGE_PREFIX_STRUCT.pack(0, message.size_bytes)
+        self.exchange.finish_with_parts(chain((prefix,), message.take_parts()), on_progress, _OK_TRAILERS)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange

@@ -7,15 +7,20 @@ A handler sets the callbacks that it needs, then responds with `send_headers`, a
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from asyncio import TimerHandle
-from collections import deque
-from collections.abc import Callable, Mapping
+from asyncio import TimerHandle, get_running_loop
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from time import monotonic
 from typing import NamedTuple, Protocol, TypeAlias
 
 from danube_raft.grpc.headers import Headers
 from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
 
 HeaderFields: TypeAlias = Mapping[str, str]
+
+MAX_PART_BYTES = 64 << 10
+"""The most that a response in parts adds to the unsent data of its connection."""
+OUTPUT_BUDGET_S = 0.002
+"""After writing parts for this long, a response continues in the next event-loop iteration."""
 
 
 def ignore(*_: object) -> None:
@@ -100,16 +105,75 @@ class Exchange(ABC):
         """Complete the response."""
 
     @abstractmethod
-    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:
-        """Complete the response with a large body. Each part is removed from `parts`, and freed once it is sent.
+    def abort(self) -> None:
+        """Give up the response, and discard its unsent data."""
 
-        The limits on unsent data treat the parts as a single write.
+    @property
+    @abstractmethod
+    def connection(self) -> object:
+        """The identity of the connection."""
+
+    def finish_with_parts(
+        self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
+    ) -> None:
+        """Complete the response with a large body. Each part is taken from `parts` when the previous one has been sent.
+
+        `on_progress` receives the number of bytes that have been sent. The caller must limit what `parts` holds.
         """
+        if self.deadline_timer is not None:
+            # The response has started, so an error cannot replace it.
+            self.deadline_timer.cancel()
+        if not self.is_finished:
+            self.on_sent = _PartWriter(self, parts, on_progress, trailers).on_sent
+            self.on_sent()
 
     def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
         """End a response with status 200. If no headers were sent yet, they share one block with the trailers."""
         self.send_headers(200, {**headers, **trailers})
         self.finish(trailers)
+
+
+def _split_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
+    for part in parts:
+        for offset in range(0, len(part), MAX_PART_BYTES):
+            yield part[offset : offset + MAX_PART_BYTES]
+
+
+class _PartWriter:
+    """Writes the parts of a response as fast as the client reads them."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        parts: Iterable[bytes],
+        on_progress: Callable[[int], None],
+        trailers: HeaderFields | None,
+    ) -> None:
+        self._exchange, self._parts, self._on_progress = exchange, _split_parts(parts), on_progress
+        self._trailers = trailers
+        self._unsent_bytes = 0
+        self._is_writing = False
+        """Whether `_write_parts` is running or scheduled."""
+
+    def on_sent(self) -> None:
+        self._on_progress(self._unsent_bytes)
+        self._unsent_bytes = 0
+        if not self._is_writing:
+            self._is_writing = True
+            self._write_parts()
+
+    def _write_parts(self) -> None:
+        exchange, deadline = self._exchange, monotonic() + OUTPUT_BUDGET_S
+        while not (self._unsent_bytes or exchange.is_finished):
+            if monotonic() > deadline:
+                get_running_loop().call_soon(self._write_parts)
+                return
+            if part := next(self._parts, b""):
+                self._unsent_bytes = len(part)
+                exchange.write(part)
+            else:
+                exchange.finish(self._trailers)
+        self._is_writing = False
 
 
 class RequestHandler(Protocol):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
@@ -39,7 +38,6 @@ class Http1Exchange(Exchange):
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES:
             self.abort()
-            connection.close()
             return
         connection.send(h11.Data(data=data))
         if connection.is_paused:
@@ -54,24 +52,17 @@ class Http1Exchange(Exchange):
             self.notify_closed()
             self._connection.start_next_request()
 
-    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:  # noqa: ARG002
-        if self.is_finished:
-            return
-        if self.deadline_timer is not None:
-            # The response has started, so an error cannot replace it.
-            self.deadline_timer.cancel()
-        self._connection.queued_parts, self.on_sent = parts, self._send_queued_parts
-        self._send_queued_parts()
-
-    def _send_queued_parts(self) -> None:
-        connection = self._connection
-        while connection.queued_parts and not connection.is_paused:
-            connection.send(h11.Data(data=connection.queued_parts.popleft()))
-        if not connection.queued_parts:
-            self.finish()
+    @property
+    def connection(self) -> object:
+        return self._connection
 
     def abort(self) -> None:
-        """Abort the exchange because the connection is closed."""
+        if not self.is_finished:
+            self.drop()
+            self._connection.close()
+
+    def drop(self) -> None:
+        """End the exchange because the connection is closed."""
         if not self.is_finished:
             self.is_finished = True
             self.notify_closed()
@@ -86,8 +77,6 @@ class Http1:
         self.is_paused = False
         self.unsent_bytes = 0
         """Bytes written since the transport paused."""
-        self.queued_parts: deque[bytes] = deque()
-        """The rest of the current response, which waits until the transport resumes."""
         self.has_received_opening = False
         """Whether the head of a request has arrived."""
         self._write = write
@@ -198,6 +187,5 @@ class Http1:
 
     def connection_lost(self) -> None:
         """Abort the current request because the connection is closed."""
-        self.queued_parts.clear()
         if self._exchange is not None:
-            self._exchange.abort()
+            self._exchange.drop()

@@ -20,7 +20,7 @@ from danube_raft.grpc.listener import Listener, peer_host
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
-FLUSH_THRESHOLD_BYTES = 1 << 20
+FLUSH_THRESHOLD_BYTES = 128 << 10
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
 """After processing the input of one connection for this long, the port defers the rest to the next event-loop
@@ -183,8 +183,6 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(self._protocol, Http2):
             buffered_bytes += self._protocol.unsent_bytes + self._protocol.partial_message_bytes
             return BufferUsage(not self._protocol.has_sent_queued_data, buffered_bytes)
-        if self._protocol is not None:
-            buffered_bytes += sum(map(len, self._protocol.queued_parts))
         return BufferUsage(self._is_writing_paused, buffered_bytes)
 
     def abort(self) -> None:

@@ -88,16 +88,22 @@ class Stream(Exchange):
             block = encode_header_block({":status": str(status), **fields})
             self._connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
 
+    @property
+    def connection(self) -> object:
+        return self._connection
+
+    def abort(self) -> None:
+        if not self.is_closed:
+            self._connection.reset_backlogged_stream(self)
+
+    def finish_with_parts(
+        self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
+    ) -> None:
+        self._end_work()
+        super().finish_with_parts(parts, on_progress, trailers)
+
     def write(self, data: bytes) -> None:
-        self._enqueue((data,), len(data))
-
-    def finish_with_parts(self, parts: deque[bytes], trailers: HeaderFields | None = None) -> None:
-        self._enqueue(filter(None, parts), sum(map(len, parts)))
-        parts.clear()
-        self.finish(trailers)
-
-    def _enqueue(self, parts: Iterable[bytes], size: int) -> None:
-        connection = self._connection
+        connection, size = self._connection, len(data)
         if not size or self.is_finished:
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
@@ -105,7 +111,7 @@ class Stream(Exchange):
             return
         if self._queue is None:
             self._queue = deque()
-        self._queue.extend(parts)
+        self._queue.append(data)
         self._queued_bytes += size
         connection.unsent_bytes += size
         self.send()
@@ -121,10 +127,13 @@ class Stream(Exchange):
     def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
         self.finish(trailers if self._has_sent_headers else {":status": "200", **headers, **trailers})
 
-    def _finish_with(self, final_frame: bytes) -> None:
+    def _end_work(self) -> None:
         if self.is_working:
             self.is_working = False
             self._connection.on_request_work_done(self)
+
+    def _finish_with(self, final_frame: bytes) -> None:
+        self._end_work()
         if not self.is_finished:
             self.is_finished, self._final_frame = True, final_frame
             self.send()

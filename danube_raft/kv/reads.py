@@ -7,6 +7,8 @@ first page, and never mix revisions. If that revision is compacted in the meanti
 A token holds only the position, not the request. The caller passes its other arguments again, and a token that is
 inconsistent with them is rejected.
 
+A read with `max_bytes` returns its whole result or `NO_RESULT`. The etcd port finds its large reads that way.
+
 A page at a past revision may have to skip many keys that did not exist then, so the number of keys visited is limited
 too. If none of them matches, the token in the `ReadOutcome` gives the position to resume from, and the caller continues
 from there before it responds.
@@ -20,10 +22,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from danube_raft.errors import InvalidArgument
+from danube_raft.errors import InvalidArgument, RequestTooLarge
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import History
-from danube_raft.kv.record import Record, wire_bytes, without_value
+from danube_raft.kv.record import WIRE_OVERHEAD_BYTES, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadTxnDraft
@@ -91,6 +93,7 @@ ReadOutcome = tuple[WireArray, int, int, bytes | None]
 """(result fields, number of keys visited, bytes of the records, resume token).
 
 The resume token is set if none of the visited keys matched. The read must then be resumed before responding."""
+NO_RESULT: WireArray = ()
 
 
 def get(history: History, key: AnyKey, revision: int | None = None) -> Record | None:
@@ -246,12 +249,19 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
     if record is None:
         return GetResult(None), 1, 0, None
     value = record[VALUE]
+    if value and op.max_bytes and len(value) > op.max_bytes:
+        return NO_RESULT, 1, 0, None
     return GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
 
 
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
-    txn_draft = ReadTxnDraft(history, page_limits.max_count_keys)
-    result = txn_draft.execute_txn(op)
+    txn_draft = ReadTxnDraft(history, page_limits.max_count_keys, op.max_bytes)
+    try:
+        result = txn_draft.execute_txn(op)
+    except RequestTooLarge:
+        if op.max_bytes is None:
+            raise
+        return NO_RESULT, txn_draft.records_visited, 0, None
     return result, txn_draft.records_visited + count_branch_items(op.then + op.else_), txn_draft.bytes_returned, None
 
 
@@ -261,13 +271,27 @@ def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcom
     query = RangeQuery(*prefix_span(op.prefix, op.start, op.end), op.limit, op.token, op.revision, op.reverse)
     if op.count_only:
         page = count_page(history, query, page_limits)
-    else:
+    elif op.max_bytes is None:
         page = read_page(history, query, page_limits, op.keys_only)
+    elif _has_too_many_keys(history, query, op.max_bytes // WIRE_OVERHEAD_BYTES):
+        return NO_RESULT, 1, 0, None
+    else:
+        if op.max_bytes < page_limits.max_bytes:
+            page_limits = page_limits._replace(max_bytes=op.max_bytes)
+        page = read_page(history, query, page_limits, op.keys_only)
+        if page.size_bytes > op.max_bytes or (page.token is not None and page.count != op.limit):
+            return NO_RESULT, page.keys_visited, 0, None
     total: int | None = page.count
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
     return _to_read_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
+
+
+def _has_too_many_keys(history: History, query: RangeQuery, max_keys: int) -> bool:
+    """Whether a read certainly returns more than `max_keys` records. This visits no keys."""
+    is_unlimited = query.limit is None or query.limit > max_keys
+    return is_unlimited and query.revision is None and query.token is None and history.count(*query.span) > max_keys
 
 
 def _get_children(history: History, op: GetChildrenOp, page_limits: PageLimits) -> ReadOutcome:

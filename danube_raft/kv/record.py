@@ -23,7 +23,7 @@ Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 RECORD_OVERHEAD_BYTES = 320
 """Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""
 
-_WIRE_OVERHEAD_BYTES = 48
+WIRE_OVERHEAD_BYTES = 48
 """Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
 
 
@@ -53,7 +53,7 @@ def wire_bytes(record: WireRecord) -> int:
     """Upper bound of the size of `record` in a message."""
     key, value = record[KEY], record[VALUE]
     key_byte_count = len(key) if key.isascii() else key_size(key)
-    return _WIRE_OVERHEAD_BYTES + key_byte_count + (0 if value is None else len(value))
+    return WIRE_OVERHEAD_BYTES + key_byte_count + (0 if value is None else len(value))
 
 
 def without_value(record: Record) -> Record:

@@ -21,7 +21,7 @@ from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.record import Record, next_version, wire_bytes, without_value
+from danube_raft.kv.record import WIRE_OVERHEAD_BYTES, Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_for_level
 from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
@@ -51,7 +51,16 @@ from danube_raft.wire.limits import (
     READ_BYTES_PER_TXN_STEP,
     READ_RECORDS_PER_TXN_STEP,
 )
-from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, RECORD_FIELDS, VALUE, VERSION
+from danube_raft.wire.records import (
+    CREATE_REVISION,
+    KEY,
+    LEASE,
+    MOD_REVISION,
+    RECORD_FIELDS,
+    VALUE,
+    VERSION,
+    WireRecord,
+)
 from danube_raft.wire.transactions import (
     EMPTY,
     EXISTS,
@@ -81,6 +90,8 @@ _CHANGES_PER_READ_COST_UNIT = 16
 """At feature levels 3 and 4, each range read or delete counts this many earlier changes as one visited record."""
 _READ_COST_PER_DELETED_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
+_SORT_BATCH_RECORDS = 100
+"""A sorted range with a limit drops the records beyond the limit after it has collected at least this many more."""
 
 
 def read_limits(feature_level: int) -> tuple[int, int]:
@@ -142,7 +153,7 @@ def allocate_id_block(counter: Record | None, count: int) -> tuple[int, bytes]:
     return last_id + 1, b"%d" % (last_id + count)
 
 
-def _record_satisfies_condition(record: Record | None, field: str, relation: str, expected: Any) -> bool:
+def record_satisfies_condition(record: WireRecord | None, field: str, relation: str, expected: Any) -> bool:
     """Whether a record satisfies a condition. An absent key has no value, and zero in all other fields."""
     if record is None and field == "value":
         return False
@@ -229,17 +240,17 @@ class TxnDraft:
             return (key in self._records) is expected
         if end is None:
             record = self._records.get(key)
-            return _record_satisfies_condition(
+            return record_satisfies_condition(
                 self._to_comparable_record(record) if record else None, field, relation, expected
             )
         key_in_range = None
         for key_in_range in self._history.keys(key, end or None):
             self._consume_read_budget(0)
-            if not _record_satisfies_condition(
+            if not record_satisfies_condition(
                 self._to_comparable_record(self._records[key_in_range]), field, relation, expected
             ):
                 return False
-        return key_in_range is not None or _record_satisfies_condition(None, field, relation, expected)
+        return key_in_range is not None or record_satisfies_condition(None, field, relation, expected)
 
     def execute_steps(self, steps: Branch) -> tuple[WireArray, ...]:
         """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
@@ -407,6 +418,9 @@ class TxnDraft:
             else:
                 self._consume_read_budget(0)
                 records.append(self._to_comparable_record(record))
+                if limit is not None and len(records) > 2 * limit + _SORT_BATCH_RECORDS:
+                    records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
+                    del records[limit + 1 :]
         if not is_sorted_by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             has_more = limit is not None and len(records) > limit
@@ -495,9 +509,16 @@ class TxnDraft:
 class ReadTxnDraft(TxnDraft):
     """A read-only transaction. It is not replicated, so its limits and methods do not depend on the feature level."""
 
-    def __init__(self, history: History, max_count_keys: int) -> None:
+    def __init__(self, history: History, max_count_keys: int, max_bytes: int | None = None) -> None:
         super().__init__(history, FEATURE_LEVEL, 0)
-        self._max_count_keys = max_count_keys
+        if max_bytes is not None:
+            self._max_records = min(self._max_records, max_bytes // WIRE_OVERHEAD_BYTES)
+        self._max_count_keys, self._max_result_bytes = max_count_keys, max_bytes or MAX_INTEGER
+
+    def _consume_read_budget(self, size: int, records: int = 1) -> None:
+        super()._consume_read_budget(size, records)
+        if self.bytes_returned > self._max_result_bytes:
+            raise RequestTooLarge(READ_LIMIT_MESSAGE)
 
     def _count(self, span: Span, revision: int | None) -> int:
         count, work_units = count_keys_at(self._history, span, revision or self._history.revision, self._max_count_keys)

@@ -171,13 +171,15 @@ class GetResult(NamedTuple):
     record: WireRecord | None
 
 
-class GetOp(Operation[GetResult], name="get", kind=READ, added_arguments=1):
+class GetOp(Operation[GetResult], name="get", kind=READ, added_arguments=2):
     """Read one key. Result: record or nil."""
 
     key: KeyArg
     revision: OptionalPositiveArg = None
     watchable: BoolArg = False
     """Treat a past revision as compacted unless a watch can start at it, as etcd does."""
+    max_bytes: OptionalPositiveArg = None
+    """Return no result fields instead of a larger result."""
 
     def required_permissions(self) -> RequiredPermissions:
         return (RequiredPermission(permissions.READ, self.key),)
@@ -193,7 +195,7 @@ class RangePageResult(NamedTuple):
     total: int | None = None
 
 
-class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_arguments=2):
+class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_arguments=3):
     """Read a page of the keys that have `prefix` and are in [start, end).
 
     Result: records, continue token or nil, revision of the page, number of keys in the page; with `total`, also the
@@ -211,6 +213,8 @@ class RangeOp(Operation[RangePageResult], name="range", kind=READ, added_argumen
     end: OptionalBoundArg = UNBOUNDED
     total: BoolArg = False
     watchable: BoolArg = False
+    max_bytes: OptionalPositiveArg = None
+    """Return no result fields unless all records, up to `limit`, fit in one page of this size."""
 
     def required_permissions(self) -> RequiredPermissions:
         return permissions.for_range(permissions.READ, start=self.start or "", end=self.end, prefix=self.prefix)

@@ -460,12 +460,14 @@ class TxnOp(Operation[TxnResult], name=TXN, kind=WRITE, writes_data=True):
         return *_iter_permissions(self), *permissions.ANY_WRITER
 
 
-class ReadTxnOp(Operation[TxnResult], name="read_txn", kind=READ):
+class ReadTxnOp(Operation[TxnResult], name="read_txn", kind=READ, added_arguments=1):
     """Run a transaction without the log. Result: same as txn, with read-only steps. Served like any other read."""
 
     compare: ConditionsArg
     then: Annotated[Branch, check_read_only_branch]
     else_: Annotated[Branch, check_read_only_branch] = ()
+    max_bytes: OptionalPositiveArg = None
+    """Return no result fields instead of a larger result, or of visiting more records than would fit in this size."""
 
     def required_permissions(self) -> RequiredPermissions:
         return tuple(_iter_permissions(self))

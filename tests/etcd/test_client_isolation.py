@@ -9,7 +9,7 @@ from real_node import until
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, kv, lease, messages, pages, txn
+from danube_raft.node.etcd import election, lease, messages, txn
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.watches import range_watch
 from danube_raft.wire.operations import OPERATIONS
@@ -110,27 +110,6 @@ async def test_watch_sends_complete_revisions_and_buffers_partial_revision():
         events = (0, record("a2", revision), None), (0, record("a1", revision + 1), None)
         call.link.watch_callbacks[0](reply(0, events, revision + 1, True))
     assert [[event.kv.mod_revision for event in response.events] for response in call.take_responses()] == [[6], [7, 7]]
-
-
-def test_concurrent_range_reads_share_memory_limit_including_key_bytes(monkeypatch):
-    monkeypatch.setattr(pages, "MAX_HELD_BYTES", 3_000)
-    page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
-
-    def start_range():
-        procedure = kv.read_range(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
-        next(procedure)
-        return procedure
-
-    first = start_range()
-    first.send(page)
-    with pytest.raises(EtcdError, match="too many requests"):
-        start_range().send(page)
-    with pytest.raises(StopIteration):
-        start_range().send(reply((record("a" * 2_000, 2),), None, 2, 1, 1))
-    with pytest.raises(EtcdError, match="too large") as caught:
-        first.send(page)
-    assert caught.value.status == Status.RESOURCE_EXHAUSTED
-    start_range().send(page)
 
 
 @pytest.mark.parametrize(

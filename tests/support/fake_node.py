@@ -362,7 +362,7 @@ class FakeNode:
     def _compact(self, revision, strict):
         return (revision,)
 
-    def _get(self, key, revision, watchable):
+    def _get(self, key, revision, watchable, max_bytes):
         return (self.records.get(key),)
 
     def _page_of_keys(self, prefix, token, limit, start="", end=None):

@@ -15,7 +15,8 @@
     health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
     unsupported.py    errors for unsupported calls, with alternatives
     records.py    shared conversions: headers, records, key ranges and errors
-    pages.py      the memory limit for paginated reads
+    large_reads.py, turns.py     how a read finds that it is large, and how it waits for its turn
+    chunks.py, response_memory.py     a large response, and whether the node has the memory for it
     gateway.py    the JSON gateway
     front.py      routes requests, and tracks whether there is a leader
     monitoring.py     routes the requests at `etcd_metrics_listen`

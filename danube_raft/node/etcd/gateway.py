@@ -9,15 +9,15 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from google.protobuf import json_format
 
-from danube_raft.grpc.call import Status, describe_oversized_message
+from danube_raft.grpc.call import LargeMessage, Status, describe_oversized_message
 from danube_raft.grpc.exchange import Exchange, HeaderFields, ignore
+from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.messages import METHODS
 
 _METHOD_BY_PATH: Final = {
@@ -99,6 +99,30 @@ _BASE64_PATTERN: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 
 def _encode_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _encode_json_parts(message: ChunkedMessage) -> Iterator[bytes]:
+    """Yield the JSON of a large message, converting one chunk at a time. This consumes the message."""
+    summary, field_name = message.summary, message.field_name
+    fields = json_format.MessageToDict(summary, preserving_proto_field_name=True)
+    if message.items:
+        is_repeated = not hasattr(getattr(summary, field_name), "DESCRIPTOR")
+        fields[field_name] = [None] if is_repeated else None
+    # The items replace the only null. The colon or bracket before it cannot occur in base64.
+    outline = _encode_json(
+        {field.name: fields[field.name] for field in summary.DESCRIPTOR.fields if field.name in fields}
+    )
+    head, *tail = re.split(rb"(?<=[:\[])null", outline) if message.items else (outline,)
+    yield head
+    for position, item in enumerate(message.take_items()):
+        separator = b"," if position else b""
+        if isinstance(item, bytes):
+            chunk = json_format.MessageToDict(type(summary).FromString(item), preserving_proto_field_name=True)
+            yield separator + _encode_json(chunk[field_name])[1:-1]
+        else:
+            yield separator
+            yield from _encode_json_parts(item)
+    yield from tail
 
 
 def respond(exchange: Exchange, status: int, body: bytes, fields: HeaderFields) -> None:
@@ -206,22 +230,11 @@ class JsonCall:
         self.open()
         self.exchange.write(_encode_json({"result": self._to_json(message)}) + b"\n")
 
-    def finish_with_parts(self, parts: deque[bytes]) -> None:
+    def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
+        assert isinstance(message, ChunkedMessage)
         self.on_message = self.on_end = ignore
-        fields, field_name = self._to_json(parts.popleft()), ""
-        body: deque[bytes] = deque()
-        while parts:
-            for field_name, elements in self._to_json(parts.popleft()).items():  # noqa: B007 -- used after the loop
-                body.append((b"," if body else b"") + _encode_json(elements)[1:-1])
-        # The elements go between the brackets of the only array, which stands at its place among the other fields.
-        fields[field_name] = []
-        field_names = (field.name for field in self._method.response.DESCRIPTOR.fields)
-        outline = _encode_json({name: fields[name] for name in field_names if name in fields})
-        head, bracket, tail = outline.partition(b"[")
-        body.appendleft(head + bracket)
-        body.append(tail)
-        self.exchange.send_headers(200, {**_JSON_HEADERS, "content-length": str(sum(map(len, body)))})
-        self.exchange.finish_with_parts(body)
+        self.exchange.send_headers(200, _JSON_HEADERS)
+        self.exchange.finish_with_parts(_encode_json_parts(message), on_progress)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         self.on_message = self.on_end = ignore

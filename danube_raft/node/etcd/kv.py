@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
+from danube_raft.errors import RequestTooLarge
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.pages import PageBudget
+from danube_raft.node.etcd import messages, turns
+from danube_raft.node.etcd.chunks import ChunkedMessage
+from danube_raft.node.etcd.large_reads import Reading, has_result, read_in_one_reply, read_in_pages
 from danube_raft.node.etcd.records import (
-    ChunkedRange,
+    EtcdError,
     check_key,
     fill_key_value,
     header_only_response,
@@ -27,6 +30,7 @@ from danube_raft.node.etcd.service import (
     parse_status,
     require_admin,
 )
+from danube_raft.node.etcd.turns import LONG_LANE, TakeTurn
 from danube_raft.wire import features
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
@@ -35,12 +39,17 @@ from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
-from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, WireRecord
+from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, VALUE, WireRecord
 from danube_raft.wire.transactions import DeleteRangeStep, PutStep, TxnOp
 
 ETCD_SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
 """The field name of each value of etcd's `SortTarget` enum."""
 SORT_DESCENDING: Final = 2
+DECODED_RECORD_OVERHEAD_BYTES: Final = 250
+"""The memory of a record that waits to be sorted, in addition to its key and value."""
+MAX_RECORDS_PER_STEP: Final = 5_000
+MAX_CHUNKS_PER_STEP: Final = 8
+"""How much of a response that has been read is serialized before other requests are served."""
 
 
 # ---------------------------------------------------------------- reading
@@ -51,18 +60,29 @@ def read_range(request: Any) -> Procedure:
     check_key(request.key)
     check_sort_options(request)
     consistency = STALE if request.serializable else LINEARIZABLE
-    if not is_one_key(request):
-        with PageBudget() as memory_budget:
-            return (yield from _read_all_pages(request, consistency, memory_budget))
-    response = messages.RangeResponse()
     revision = positive_or_none(request.revision)
-    reply = yield NodeRequest(GetOp(key=request.key, revision=revision, watchable=revision is not None), consistency)
-    record = GetOp.read_result(reply[REPLY_RESULT:]).record
+    if is_one_key(request):
+        get_op = GetOp(request.key, revision, revision is not None, turns.SMALL_READ_BYTES)
+        reply = yield from read_in_one_reply(get_op, consistency)
+        if has_result(reply):
+            return with_header(_get_response(request, GetOp.read_result(reply[REPLY_RESULT:]).record), reply)
+    else:
+        range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
+        reply = yield from read_in_one_reply(range_op, consistency)
+        if has_result(reply):
+            response = yield from _collect_pages(request, range_op, reply)
+            with_header(response.summary, reply)
+            return response
+    return (yield from read_in_pages(partial(read_range_at, request), consistency, reply))
+
+
+def _get_response(request: Any, record: WireRecord | None) -> Any:
+    response = messages.RangeResponse()
     if record is not None:
         response.count = 1
         if not request.count_only and _passes_filters(request, record):
             _add_record(response, record, request.keys_only)
-    return with_header(response, reply)
+    return response
 
 
 def check_sort_options(request: Any) -> None:
@@ -94,75 +114,111 @@ def _add_record(response: Any, record: WireRecord, keys_only: bool) -> None:
         kv.value = b""
 
 
-def _read_all_pages(
-    request: Any, consistency: str, page_budget: PageBudget
-) -> Generator[NodeRequest, WireReply, ChunkedRange]:
-    """Read a range page by page. Sorting by anything but the key requires reading the whole range."""
-    needs_sorting = bool(
-        request.sort_target or request.min_mod_revision or request.max_mod_revision
+def has_filters(request: Any) -> bool:
+    """Whether a Range request has a revision filter."""
+    return bool(
+        request.min_mod_revision or request.max_mod_revision
         or request.min_create_revision or request.max_create_revision
     )  # fmt: skip
-    reverse = request.sort_order == SORT_DESCENDING and not request.sort_target
-    limit = None if needs_sorting or request.count_only else positive_or_none(request.limit)
-    omits_values = request.keys_only and ETCD_SORT_TARGETS[request.sort_target] != "value"
-    response, record_count = ChunkedRange(), 0
-    unsorted_records: list[WireRecord] = []
+
+
+def _first_page_op(request: Any, revision: int | None, max_bytes: int | None = None) -> RangeOp:
+    """The node applies the limit only if the port neither sorts nor filters."""
     start, end = key_range(request)
-    first_reply = total_count = page_token = None
-    while True:
-        range_op = RangeOp(
-            start=start,
-            end=end,
-            limit=None if limit is None else limit - record_count,
-            token=page_token,
-            revision=positive_or_none(request.revision),
-            keys_only=omits_values,
-            count_only=request.count_only,
-            reverse=reverse,
-            total=first_reply is None,
-            watchable=first_reply is None,
-        )
-        reply = yield NodeRequest(range_op, consistency)
-        page = range_op.read_result(reply[REPLY_RESULT:])
-        if first_reply is None:
-            first_reply, total_count = reply, page.total
-        page_token = page.token
-        record_count += page.key_count
-        if needs_sorting:
-            unsorted_records += page.records
-        else:
-            response.add(page.records)
-        if page_token is None or record_count == limit:
-            break
-        page_budget.charge(page.records)
-        # Later pages are read at the same revision, which this node has already applied.
-        consistency = STALE
-    response_metadata = with_header(response.summary, first_reply)
-    response_metadata.more = page_token is not None
-    response_metadata.count = (
-        record_count if page_token is None else total_count or (yield from _count_keys(request, page.revision))
+    visits_all_keys = request.sort_target or request.count_only or has_filters(request)
+    return RangeOp(
+        start=start,
+        end=end,
+        limit=None if visits_all_keys else positive_or_none(request.limit),
+        revision=revision,
+        keys_only=request.keys_only and ETCD_SORT_TARGETS[request.sort_target] != "value",
+        count_only=request.count_only,
+        reverse=request.sort_order == SORT_DESCENDING and not request.sort_target,
+        total=True,
+        watchable=request.revision > 0,
+        max_bytes=max_bytes,
     )
-    if needs_sorting:
-        records = _filter_and_sort(request, unsorted_records)
-        unsorted_records.clear()
-        response_metadata.more = 0 < request.limit < len(records)
-        records = records[: positive_or_none(request.limit)]
-        if request.keys_only:
-            records = [(record[KEY], None, *record[CREATE_REVISION:]) for record in records]
-        # Each record is freed as soon as it is serialized.
-        records.reverse()
-        response.add(records.pop() for _ in range(len(records)))
+
+
+def read_range_at(request: Any, revision: int, held_bytes: int = 0) -> Reading[ChunkedMessage]:
+    """Read a range in `LONG_LANE`, as of `revision`. `held_bytes` is what the caller holds for the same response."""
+    if request.revision > revision:
+        raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
+    range_op = _first_page_op(request, positive_or_none(request.revision) or revision)
+    reply = yield NodeRequest(range_op, STALE)
+    return (yield from _collect_pages(request, range_op, reply, held_bytes))
+
+
+def _collect_pages(request: Any, range_op: RangeOp, reply: WireReply, held_bytes: int = 0) -> Reading[ChunkedMessage]:
+    """Build the response from the first page of a range and its later pages. It holds at most `limit` records."""
+    response = ChunkedMessage(messages.RangeResponse(), "kvs")
+    limit, is_filtered = positive_or_none(request.limit) or MAX_INTEGER, has_filters(request)
+    sorter = _Sorter(request, limit) if request.sort_target else None
+    page = range_op.read_result(reply[REPLY_RESULT:])
+    total_count, key_count, match_count = page.total, 0, 0
+    while True:
+        records = [each for each in page.records if _passes_filters(request, each)] if is_filtered else page.records
+        if sorter is None:
+            response.add_records(records[: limit - match_count])
+        else:
+            sorter.add(records)
+        key_count, match_count = key_count + page.key_count, match_count + len(records)
+        # With a filter, only one more match shows that more records follow.
+        if page.token is None or (sorter is None and match_count >= limit + is_filtered):
+            break
+        if not request.count_only:
+            yield TakeTurn(LONG_LANE, held_bytes + (response.record_bytes if sorter is None else sorter.held_bytes))
+        range_op = range_op._replace(
+            token=page.token, limit=range_op.limit and limit - key_count, total=False, watchable=False
+        )
+        # The token has the revision of the first page, which this node has already applied.
+        page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
+    response.summary.more = page.token is not None or match_count > limit
+    response.summary.count = (
+        key_count if page.token is None else total_count or (yield from _count_keys(request, page.revision))
+    )
+    if sorter is not None:
+        yield from sorter.move_into(response)
     return response
 
 
-def _filter_and_sort(request: Any, records: list[WireRecord]) -> list[WireRecord]:
-    """The records that pass the revision filters, in the requested order."""
-    sort_key = itemgetter(RECORD_FIELDS[ETCD_SORT_TARGETS[request.sort_target]])
-    return sorted(
-        (record for record in records if _passes_filters(request, record)),
-        key=sort_key if request.sort_target else lambda record: key_bytes(record[KEY]),
-        reverse=request.sort_order == SORT_DESCENDING,
-    )
+def _decoded_bytes(records: Sequence[WireRecord]) -> int:
+    return sum([DECODED_RECORD_OVERHEAD_BYTES + len(record[KEY]) + len(record[VALUE] or b"") for record in records])
+
+
+class _Sorter:
+    """The first `limit` of the records so far, in the requested order. Equal records stay in key order."""
+
+    def __init__(self, request: Any, limit: int) -> None:
+        self._request, self._limit = request, limit
+        self._records: list[WireRecord] = []
+        self.held_bytes = 0
+
+    def add(self, records: Sequence[WireRecord]) -> None:
+        self._records += records
+        self.held_bytes += _decoded_bytes(records)
+        if len(self._records) > self._limit:
+            self._sort()
+            self.held_bytes -= _decoded_bytes(self._records[self._limit :])
+            del self._records[self._limit :]
+
+    def _sort(self) -> None:
+        field_index = RECORD_FIELDS[ETCD_SORT_TARGETS[self._request.sort_target]]
+        self._records.sort(key=itemgetter(field_index), reverse=self._request.sort_order == SORT_DESCENDING)
+
+    def move_into(self, response: ChunkedMessage) -> Reading[None]:
+        """Serialize the records, and free each at once."""
+        self._sort()
+        records = self._records
+        records.reverse()
+        while True:
+            batch = (records.pop() for _ in range(min(len(records), MAX_RECORDS_PER_STEP)))
+            if self._request.keys_only:
+                batch = ((record[KEY], None, *record[CREATE_REVISION:]) for record in batch)
+            response.add_records(batch)
+            if not records:
+                return
+            yield NodeRequest(EMPTY_RANGE_READ, STALE)
 
 
 def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply, int]:
@@ -246,11 +302,57 @@ def delete(request: Any) -> Procedure:
         reply = yield NodeRequest(DeletePrefixOp(prefix=request.key), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
         response.deleted = DeletePrefixOp.read_result(reply[REPLY_RESULT:]).removed_count
     else:
-        range_result, reply = yield from _run_as_single_step_txn(delete_range_step(request))
-        response.deleted = range_result.removed_count
-        for record in range_result.previous_records or ():
-            fill_key_value(response.prev_kvs.add(), record)
+        return (yield from _delete_range(request))
     return with_header(response, reply)
+
+
+def _delete_range(request: Any) -> Procedure:
+    try:
+        result, reply = yield from _run_as_single_step_txn(delete_range_step(request))
+    except EtcdError as error:
+        if error.code != RequestTooLarge.code or not request.prev_kv:
+            raise
+        return (yield from _delete_large_range(request))
+    summary = with_header(messages.DeleteRangeResponse(deleted=result.removed_count), reply)
+    if not result.previous_records:
+        return summary
+    response = ChunkedMessage(summary, "prev_kvs")
+    response.add_records(result.previous_records)
+    return response
+
+
+def _delete_large_range(request: Any) -> Reading[ChunkedMessage]:
+    """Delete more than a transaction may return. The previous records are the range at the revision before the delete.
+
+    The range is read before the delete too, so that nothing is deleted if the node lacks the memory for the response.
+    """
+    range_request = messages.RangeRequest(key=request.key, range_end=request.range_end)
+    reply = yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
+    previous = yield from read_in_pages(partial(read_range_at, range_request), LINEARIZABLE, reply)
+    result, reply = yield from _run_as_single_step_txn(delete_range_step(request)._replace(prev=False))
+    summary = with_header(messages.DeleteRangeResponse(deleted=result.removed_count), reply)
+    response, revision = ChunkedMessage(summary, "prev_kvs"), reply[REPLY_REVISION]
+    if not result.removed_count:
+        return response
+    kept_keys: set[bytes] = set()
+    try:
+        if previous.summary.header.revision != revision - 1:
+            previous.items.clear()
+            previous = yield from read_range_at(range_request, revision - 1)
+        if previous.summary.count != result.removed_count:
+            # A delete skips the reserved keys.
+            kept = yield from read_range_at(range_request, revision, previous.record_bytes)
+            kept_keys = {each.key for each in messages.RangeResponse.FromString(kept.SerializeToString()).kvs}
+        for position, chunk in enumerate(previous.take_items(), 1):
+            key_values = [each for each in messages.RangeResponse.FromString(chunk).kvs if each.key not in kept_keys]
+            if key_values:
+                response.items.append(messages.DeleteRangeResponse(prev_kvs=key_values).SerializeToString())
+            if position % MAX_CHUNKS_PER_STEP == 0:
+                yield NodeRequest(EMPTY_RANGE_READ, STALE)
+    except EtcdError as error:
+        text = f"the keys were deleted, but their previous values cannot be returned ({error.text})"
+        raise server_error(Status.UNKNOWN, text) from None
+    return response
 
 
 def _is_prefix_range(request: Any) -> bool:

@@ -18,6 +18,7 @@ cluster key, the kv-server trusts that frame because the connection is authentic
 from __future__ import annotations
 
 import asyncio
+import io
 import itertools
 import logging
 from collections import defaultdict
@@ -74,6 +75,7 @@ _REPLY_HEADER_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
+MAX_COPIED_BODY_BYTES = 4 << 20
 MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not."""
 MAX_QUEUE_BYTES = 128 << 20
@@ -136,8 +138,11 @@ def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireRepl
     MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
     contents. Such replies share their immutable result, which makes comparing their events cheap.
     """
-    unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
-    unpacker.feed(body)
+    # The decoder copies what it is fed, but reads a file piece by piece.
+    file = io.BytesIO(body) if len(body) > MAX_COPIED_BODY_BYTES else None
+    unpacker = msgpack.Unpacker(file, use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
+    if file is None:
+        unpacker.feed(body)
     end_offset, body_length = 0, len(body)
     while end_offset < body_length:
         reply = unpacker.unpack()
@@ -425,7 +430,9 @@ class NodeLink:
             # The parts of a message arrive together, and each poll costs three system calls.
             while frame.more:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
-            self._dispatch_replies(frame.bytes)
+            body = frame.bytes
+            del frame
+            self._dispatch_replies(body)
         if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._send_soon()

@@ -21,6 +21,7 @@ from danube_raft.node.etcd.front import EtcdRouter, LeaderPoll
 from danube_raft.node.etcd.monitoring import MAX_MONITORING_CONNECTIONS
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.records import HEADER_IDS, EtcdError
+from danube_raft.node.etcd.response_memory import ResponseMemory
 from danube_raft.node.etcd.scrapes import MetricsFetcher
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
 from danube_raft.node.etcd.sockets import listen_on_urls
@@ -92,6 +93,7 @@ class _EtcdProcess:
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
         self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
+        ResponseMemory(self._node_link).configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)

@@ -1,7 +1,7 @@
 """Finds a waiter by reading all keys under a lock's name, for a queue that is too long for the node's index.
 
 The result equals the result of `lock_waiter` at the revision of the reply: the queue is ordered by `create_revision`,
-then by key. The scan reads pages without values and keeps one key between pages, so it needs no `PageBudget`, and the
+then by key. The scan reads pages without values and keeps one key between pages, so it needs no turn, and the
 node serves other requests between the pages.
 """
 

@@ -2,6 +2,8 @@
 
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
+- Each page is read in a turn of its own (`turns.py`). Pages are sized to be small responses, which end their turn at
+  once, because an application may leave a stream unread while it waits for another.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
   is served in one response.
@@ -9,15 +11,21 @@ Rules:
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
-from danube_raft.node.etcd import kv, messages
+from danube_raft.node.etcd import kv, messages, turns
+from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.node.etcd.service import Client, Execution, NodeRequest, Procedure
+from danube_raft.node.etcd.turns import SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.key_operations import RangeOp
+
+FIRST_PAGE_RECORDS: Final = 10
+"""As in etcd. The size of each page determines the number of records in the next."""
 
 
 def serve(call: Rpc, client: Client) -> None:
@@ -33,17 +41,8 @@ def _check_request(request: Any) -> None:
     sort_order, sort_target = request.sort_order, request.sort_target
     if sort_order == kv.SORT_DESCENDING or (sort_order and sort_target):
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
-    if (
-        request.min_mod_revision or request.max_mod_revision
-        or request.min_create_revision or request.max_create_revision
-    ):  # fmt: skip
+    if kv.has_filters(request):
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
-
-
-def _read_range_message(request: Any) -> Procedure:
-    """Serve a Range request, and return its response as a message."""
-    response = yield from kv.read_range(request)
-    return messages.RangeResponse.FromString(response.SerializeToString())
 
 
 class RangeStream:
@@ -59,7 +58,11 @@ class RangeStream:
         """Where the next page starts."""
         self._sent_record_count = 0
         """Records in the responses so far."""
+        self._page_records = FIRST_PAGE_RECORDS
         self._running_page_read: Execution | None = None
+        self._turn: Turn | None = None
+        """The turn of the unsent response, if that is large."""
+        self._record_progress: Callable[[int], None] = ignore
         self._has_unsent_response = False
         """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
 
@@ -69,18 +72,20 @@ class RangeStream:
         call.on_message = call.on_end = ignore
         exchange.is_working = True
         exchange.on_sent, exchange.on_close = self._on_page_sent, self._on_close
-        self._running_page_read = self._client.run(self._read_first_page(), self._send, self._fail)
+        self._running_page_read = self._client.run(self._read_first_page(), self._send, self._fail, exchange)
 
     def _read_first_page(self) -> Procedure:
         request = self._request
         _check_request(request)
         if request.count_only or request.sort_target or not request.range_end:
-            return messages.RangeStreamResponse(range_response=(yield from _read_range_message(request)))
+            response = yield from kv.read_range(request)
+            element = response if isinstance(response, ChunkedMessage) else ChunkedMessage(response)
+            return ChunkedMessage(messages.RangeStreamResponse(), "range_response", (element,))
         # A Range for one key checks the request, meets its consistency level, and counts the keys.
         count_request = messages.RangeRequest()
         count_request.CopyFrom(request)
         count_request.limit, count_request.keys_only = 1, True
-        self._header_and_count_response = yield from _read_range_message(count_request)
+        self._header_and_count_response = (yield from kv.read_range(count_request)).summary
         if request.revision <= 0:
             request.revision = self._header_and_count_response.header.revision
         return (yield from self._read_page())
@@ -95,11 +100,12 @@ class RangeStream:
             range_op = RangeOp(
                 start=start,
                 end=end,
-                limit=total_records - self._sent_record_count,
+                limit=min(self._page_records, total_records - self._sent_record_count),
                 token=self._page_token,
                 revision=request.revision,
                 keys_only=request.keys_only,
             )
+            yield TakeTurn(SHORT_LANE)
             page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
             self._page_token = page.token
             self._sent_record_count += len(page.records)
@@ -113,18 +119,35 @@ class RangeStream:
             )
         return response
 
-    def _send(self, response: Any) -> None:
+    def _send(self, result: Any) -> None:
         self._running_page_read = None
-        if response.range_response.HasField("header") or self._call.exchange.is_finished:
-            self._call.finish(response.SerializeToString())
+        response, turn = result if type(result) is TurnResult else (result, None)
+        is_last = isinstance(response, ChunkedMessage) or response.range_response.HasField("header")
+        if is_last or self._call.exchange.is_finished:
+            send_response(self._call, result)
+            return
+        assert turn is not None
+        data = response.SerializeToString()
+        self._page_records = max(1, len(response.range_response.kvs) * turns.SMALL_READ_BYTES * 3 // 4 // len(data))
+        if len(data) > turns.SMALL_READ_BYTES:
+            self._turn, self._record_progress = turn, turn.lane.start_sending(turn, len(data))
         else:
-            self._has_unsent_response = True
-            self._call.send(response.SerializeToString())
+            turn.release()
+        self._has_unsent_response = True
+        self._call.send(data)
+
+    def _release_turn(self) -> None:
+        if (turn := self._turn) is not None:
+            self._turn = None
+            turn.release()
 
     def _on_page_sent(self) -> None:
         if self._has_unsent_response:
             self._has_unsent_response = False
-            self._running_page_read = self._client.run(self._read_page(), self._send, self._fail)
+            if self._turn is not None:
+                self._record_progress(self._turn.held_bytes)
+            self._release_turn()
+            self._running_page_read = self._client.run(self._read_page(), self._send, self._fail, self._call.exchange)
 
     def _fail(self, error: EtcdError) -> None:
         self._running_page_read = None
@@ -132,6 +155,7 @@ class RangeStream:
 
     def _on_close(self) -> None:
         """Handle the closing of the call, which counts against its connection's limit until `finish`."""
+        self._release_turn()
         if self._has_unsent_response:
             self._call.finish()
         elif self._running_page_read is not None:

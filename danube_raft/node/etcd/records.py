@@ -6,8 +6,6 @@ them try another node.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
 from danube_raft import errors
@@ -32,8 +30,6 @@ from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, 
 from danube_raft.wire.status import NodeStatus
 
 MessageT = TypeVar("MessageT")
-CHUNK_BYTES: Final = 32 << 10
-"""The values in one chunk. Buffers of this size are reused by the allocator."""
 _HEADER_ONLY_RESPONSE: Final = messages.PutResponse()
 _REUSED_RESPONSE_HEADER: Final = _HEADER_ONLY_RESPONSE.header
 
@@ -201,47 +197,6 @@ def fill_key_value(key_value: Any, record: WireRecord) -> None:
         key_value.value = value
     if lease:
         key_value.lease = to_etcd_lease_id(lease)
-
-
-class ChunkedRange:
-    """A RangeResponse whose records are serialized in chunks as they arrive. `summary` has the other fields.
-
-    Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its
-    buffers grow by copying.
-    """
-
-    def __init__(self) -> None:
-        self.summary = messages.RangeResponse()
-        self._chunks: deque[bytes] = deque()
-
-    def add(self, records: Iterable[WireRecord]) -> None:
-        """Append records to the response."""
-        chunk, chunk_bytes = messages.RangeResponse(), 0
-        add_key_value = chunk.kvs.add
-        for record in records:
-            fill_key_value(add_key_value(), record)
-            chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
-            if chunk_bytes >= CHUNK_BYTES:
-                self._chunks.append(chunk.SerializeToString())
-                chunk, chunk_bytes = messages.RangeResponse(), 0
-                add_key_value = chunk.kvs.add
-        if chunk.kvs:
-            self._chunks.append(chunk.SerializeToString())
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the response has several chunks."""
-        return len(self._chunks) > 1
-
-    def take_parts(self) -> deque[bytes]:
-        """The whole response for `Rpc.finish_with_parts`. This object no longer holds the records."""
-        parts, self._chunks = self._chunks, deque()
-        parts.appendleft(self.summary.SerializeToString())
-        return parts
-
-    def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
-        """The whole response."""
-        return b"".join((self.summary.SerializeToString(), *self._chunks))
 
 
 def to_range_end(range_end: bytes) -> bytes | None:

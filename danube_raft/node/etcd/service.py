@@ -7,6 +7,8 @@ response for its client.
         reply = yield NodeRequest(CompactOp(revision=request.revision))
         return with_header(messages.CompactionResponse(), reply)
 
+Before a large read, a procedure yields `TakeTurn` (`turns.py`). Its result then arrives as a `TurnResult`.
+
 A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
 node has caught up (`READ_BARRIER`) and retries the request once. This is safe because a denied request was not applied:
 a delete that is denied halfway fails as Uncertain instead.
@@ -21,17 +23,18 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.grpc.call import Rpc, Status
-from danube_raft.grpc.exchange import ignore
+from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS
+from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
-    ChunkedRange,
     EtcdError,
     server_error,
     translate_error,
 )
 from danube_raft.node.etcd.request_limits import find_write_size_error
+from danube_raft.node.etcd.turns import TakeTurn, Turn, TurnResult, send_response
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
@@ -77,7 +80,7 @@ INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
 READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
-Procedure: TypeAlias = Generator[NodeRequest, WireReply, Any]
+Procedure: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, Any]
 Service: TypeAlias = Callable[[Any], Procedure]
 """Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
 
@@ -134,9 +137,10 @@ class Client(NamedTuple):
         procedure: Procedure,
         on_result: Callable[[Any], None],
         on_error: Callable[[EtcdError], None],
+        exchange: Exchange | None = None,
     ) -> Execution:
         """Run a procedure to completion. `on_result` receives its result, and `on_error` its error."""
-        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS)
+        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, exchange)
         execution.step(None)
         return execution
 
@@ -146,6 +150,7 @@ class Execution:
 
     __slots__ = (
         "_client",
+        "_exchange",
         "_is_cancelled",
         "_last_op_name",
         "_on_error",
@@ -154,6 +159,7 @@ class Execution:
         "_request_id",
         "_retryable_request",
         "_timeout_ms",
+        "_turn",
         "write_error",
     )
 
@@ -164,7 +170,11 @@ class Execution:
         on_result: Callable[[Any], None],
         on_error: Callable[[EtcdError], None],
         timeout_ms: int,
+        exchange: Exchange | None = None,
     ) -> None:
+        """A procedure that takes turns needs the `exchange` of its call."""
+        self._exchange = exchange
+        self._turn: Turn | None = None
         self._client = client
         self._procedure = procedure
         self._on_result = on_result
@@ -187,9 +197,12 @@ class Execution:
         self._is_cancelled = True
         if self._last_op_name == _WATCH_POLL_OP_NAME:
             self._client.link.abandon(self._request_id)
+        elif self._turn is not None and self._turn.resume is not None:
+            self._turn.release()
+            self.step(CONNECTION_LOST_REPLY)
 
-    def step(self, reply: WireReply | None) -> None:
-        """Resume the procedure with a reply, or start it if `reply` is None."""
+    def step(self, reply: WireReply | None, turn_error: EtcdError | None = None) -> None:
+        """Resume the procedure with a reply or with the outcome of `TakeTurn`, or start it."""
         if self._is_cancelled and self._last_op_name in _CANCELLABLE_READ_OP_NAMES:
             # Drop the result. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = CONNECTION_LOST_REPLY
@@ -204,25 +217,47 @@ class Execution:
             return
         try:
             if reply is None:
-                node_request = next(self._procedure)
+                node_request = next(self._procedure) if turn_error is None else self._procedure.throw(turn_error)
             elif reply[REPLY_STATUS]:
                 node_request = self._procedure.throw(self._client.translate_error(reply))
             else:
                 node_request = self._procedure.send(reply)
-            if self.write_error is not None and node_request.operation.declaration.kind == WRITE:
+            if self.write_error is not None and _is_write(node_request):
                 node_request = self._procedure.throw(self.write_error)
         except StopIteration as stop:
             self._last_op_name = ""
-            self._on_result(stop.value)
+            turn, self._turn = self._turn, None
+            self._on_result(stop.value if turn is None else TurnResult(stop.value, turn))
         except EtcdError as error:
-            self._last_op_name = ""
-            self._on_error(error.with_traceback(None))
+            self._fail(error.with_traceback(None))
         except Exception:
             log.exception("internal error while serving an etcd request")
-            self._on_error(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
+            self._fail(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
-            self._retryable_request = node_request
-            self._send(node_request, self.step)
+            if isinstance(node_request, TakeTurn):
+                self._take_turn(node_request)
+            else:
+                self._retryable_request = node_request
+                self._send(node_request, self.step)
+
+    def _fail(self, error: EtcdError) -> None:
+        self._last_op_name = ""
+        if self._turn is not None:
+            self._turn.release()
+        self._on_error(error)
+
+    def _take_turn(self, turn_request: TakeTurn) -> None:
+        assert self._exchange is not None
+        lane, held_bytes = turn_request
+        self._last_op_name = ""
+        if self._is_cancelled:
+            self.step(CONNECTION_LOST_REPLY)
+            return
+        if self._turn is None or self._turn.lane is not lane:
+            if self._turn is not None:
+                self._turn.release()
+            self._turn = Turn(lane, self._exchange)
+        lane.take(self._turn, held_bytes, partial(self.step, None))
 
     def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
         if barrier_reply[REPLY_STATUS]:
@@ -242,6 +277,10 @@ class Execution:
         self._last_op_name, self._request_id = op_name, request_id
         if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):
             link.abandon(request_id)
+
+
+def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
+    return isinstance(node_request, NodeRequest) and node_request.operation.declaration.kind == WRITE
 
 
 def _single_request_procedure(node_request: NodeRequest) -> Procedure:
@@ -270,9 +309,8 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         exchange = call.exchange
         exchange.is_working = True
         try:
-            execution = Execution(
-                client, service(request), on_result, on_error, exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
-            )
+            timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
+            execution = Execution(client, service(request), on_result, on_error, timeout_ms, exchange)
         except EtcdError as error:
             on_error(error)
             return
@@ -281,8 +319,8 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         execution.step(None)
 
     def on_result(response: Any) -> None:
-        if type(response) is ChunkedRange and response.is_large:
-            call.finish_with_parts(response.take_parts())
+        if type(response) in (ChunkedMessage, TurnResult):
+            send_response(call, response)
         else:
             call.finish(response.SerializeToString())
 

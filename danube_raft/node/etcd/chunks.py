@@ -1,0 +1,86 @@
+"""A large response, held once as serialized chunks, and freed chunk by chunk as it is sent.
+
+Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its buffers
+grow by copying, and it blocks the event loop.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import Any, Final
+
+from danube_raft.node.etcd.records import fill_key_value
+from danube_raft.wire.records import KEY, VALUE, WireRecord
+
+CHUNK_BYTES: Final = 32 << 10
+"""The keys and values in one chunk. Buffers of this size are reused by the allocator."""
+_LENGTH_DELIMITED_WIRE_TYPE: Final = 2
+
+
+def _encode_varint(number: int) -> bytes:
+    groups = [number >> shift & 0x7F for shift in range(0, number.bit_length() or 1, 7)]
+    return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])
+
+
+class ChunkedMessage:
+    """A message whose field `field_name` is in `items`. `summary` has the others, and may change until it is sent.
+
+    An item is either one element of the field, or a serialized message of the summary's type that has only that field.
+    """
+
+    def __init__(self, summary: Any, field_name: str = "", items: Iterable[ChunkedMessage] = ()) -> None:
+        self.summary = summary
+        self.field_name = field_name
+        self.items: deque[bytes | ChunkedMessage] = deque(items)
+        self.record_bytes = 0
+        """The size of the records that `add_records` has serialized."""
+
+    def add_records(self, records: Iterable[WireRecord]) -> None:
+        """Append records to a field of KeyValue messages."""
+        message_type, chunk_bytes = type(self.summary), 0
+        add_key_value = getattr(chunk := message_type(), self.field_name).add
+        for record in records:
+            fill_key_value(add_key_value(), record)
+            chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
+            if chunk_bytes >= CHUNK_BYTES:
+                self._add_chunk(chunk)
+                add_key_value, chunk_bytes = getattr(chunk := message_type(), self.field_name).add, 0
+        if chunk_bytes:
+            self._add_chunk(chunk)
+
+    def _add_chunk(self, chunk: Any) -> None:
+        self.items.append(data := chunk.SerializeToString())
+        self.record_bytes += len(data)
+
+    @cached_property
+    def size_bytes(self) -> int:
+        """The size of the complete message."""
+        return int(self.summary.ByteSize()) + sum(
+            [len(item) if isinstance(item, bytes) else len(self._tag(item)) + item.size_bytes for item in self.items]
+        )
+
+    def _tag(self, element: ChunkedMessage) -> bytes:
+        """The field number and the length that precede an element."""
+        field_number = self.summary.DESCRIPTOR.fields_by_name[self.field_name].number
+        return _encode_varint(field_number << 3 | _LENGTH_DELIMITED_WIRE_TYPE) + _encode_varint(element.size_bytes)
+
+    def take_items(self) -> Iterator[bytes | ChunkedMessage]:
+        """Remove and yield the items."""
+        while self.items:
+            yield self.items.popleft()
+
+    def take_parts(self) -> Iterator[bytes]:
+        """Yield the serialized message. This consumes the items."""
+        yield self.summary.SerializeToString()
+        for item in self.take_items():
+            if isinstance(item, bytes):
+                yield item
+            else:
+                yield self._tag(item)
+                yield from item.take_parts()
+
+    def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
+        """The serialized message. This consumes the items."""
+        return b"".join(self.take_parts())

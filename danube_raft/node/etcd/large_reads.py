@@ -1,0 +1,73 @@
+"""How a read of unknown size proceeds, so that only large reads wait (`turns.py`), and only when they hold nothing.
+
+    1. without a turn      the node returns a result of up to `SMALL_READ_BYTES`, or else an empty reply
+    2. in `SHORT_LANE`     the same, up to `SHORT_READ_BYTES` and one page
+    3. in `LONG_LANE`      page by page, at the revision that is current when the turn starts
+
+Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
+other steps need no quorum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, Final, TypeAlias, TypeVar
+
+from danube_raft.errors import Compacted
+from danube_raft.node.etcd import turns
+from danube_raft.node.etcd.chunks import ChunkedMessage
+from danube_raft.node.etcd.records import EtcdError, with_header
+from danube_raft.node.etcd.service import NodeRequest
+from danube_raft.node.etcd.turns import LONG_LANE, SHORT_LANE, TakeTurn
+from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp
+from danube_raft.wire.transactions import ReadTxnOp
+
+MAX_RESTARTS: Final = 5
+"""How often a read restarts at the current revision because its revision was compacted. Then the call fails."""
+
+ResultT = TypeVar("ResultT")
+Reading: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, ResultT]
+
+
+def has_result(reply: WireReply) -> bool:
+    """Whether the result of a read was within its `max_bytes`."""
+    return len(reply) > REPLY_RESULT
+
+
+def read_in_one_reply(operation: GetOp | RangeOp | ReadTxnOp, consistency: str) -> Reading[WireReply]:
+    """Steps 1 and 2. `operation` has `SMALL_READ_BYTES` as its `max_bytes`. The reply may have no result."""
+    reply = yield NodeRequest(operation, consistency)
+    if len(reply) > REPLY_RESULT:
+        return reply
+    yield TakeTurn(SHORT_LANE)
+    return (yield from _read_again(operation._replace(max_bytes=turns.SHORT_READ_BYTES), consistency, reply))
+
+
+def _read_again(operation: Operation[Any], consistency: str, earlier_reply: WireReply) -> Reading[WireReply]:
+    reply = yield NodeRequest(operation, STALE)
+    if reply[REPLY_REVISION] < earlier_reply[REPLY_REVISION]:
+        # The kv-server has restarted, and has not caught up yet.
+        reply = yield NodeRequest(operation, consistency)
+    return reply
+
+
+def read_in_pages(
+    read_at: Callable[[int], Reading[ChunkedMessage]], consistency: str, earlier_reply: WireReply
+) -> Reading[ChunkedMessage]:
+    """Step 3. `read_at` reads the response at a revision, and yields `TakeTurn` between its pages."""
+    restart_count = 0
+    while True:
+        yield TakeTurn(LONG_LANE)
+        reply = yield from _read_again(EMPTY_RANGE_READ, consistency, earlier_reply)
+        try:
+            response = yield from read_at(reply[REPLY_REVISION])
+        except EtcdError as error:
+            # The details are the oldest readable revision. The client may have requested an older one itself.
+            if error.code != Compacted.code or error.details <= reply[REPLY_REVISION] or restart_count == MAX_RESTARTS:
+                raise
+            restart_count += 1
+        else:
+            with_header(response.summary, reply)
+            return response

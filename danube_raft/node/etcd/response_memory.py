@@ -1,0 +1,59 @@
+"""Decides whether the node has the memory for a response that exceeds the budget of its lane (`turns.py`).
+
+A response must leave `RESERVE_BYTES` under every limit. The operating system reports what is free under a cgroup and in
+RAM. A resource limit is compared with the size of this process, and the setting `memory_limit_bytes` with the store.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from danube_raft.node.etcd.node_link import NodeLink
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
+from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES, SHORT_LANE
+from danube_raft.node.memory_budget import MAX_RESERVE_BYTES, RESERVE_DIVISOR, apply_limit_setting
+from danube_raft.node.system.host import read_memory_limit
+from danube_raft.node.system.memory import read_counters, read_resource_limits
+from danube_raft.wire.client import REPLY_STATUS, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+
+RESERVE_BYTES: Final = 2 * MAX_RESERVE_BYTES
+"""Twice the reserve at which the store stops growing, so that a read does not make the node reject writes."""
+_USAGE_COUNTERS: Final = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
+
+
+class ResponseMemory:
+    """The memory limits of the node, as they apply to responses."""
+
+    def __init__(self, link: NodeLink) -> None:
+        self._link = link
+        self._store_bytes = 0
+
+    def configure_lanes(self) -> None:
+        """Fit the lanes to the memory limit."""
+        if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
+            SHORT_LANE.budget_bytes = LONG_LANE.budget_bytes = min(
+                MAX_BUDGET_BYTES, limit.limit_bytes // BUDGET_DIVISOR
+            )
+            LONG_LANE.has_memory_for = self.has_memory_for
+
+    def has_memory_for(self, held_bytes: int) -> bool:
+        """Whether a response that holds this many bytes may grow by another page."""
+        limit = apply_limit_setting(self._link.config, read_memory_limit())
+        if limit is None:
+            return True
+        free_amounts = [] if limit.free_bytes is None else [limit.free_bytes]
+        for limit_bytes, source, _ in read_resource_limits():
+            used_kib = read_counters(Path("/proc/self/status")).get(_USAGE_COUNTERS[source], 0)
+            free_amounts.append(limit_bytes - 1_024 * used_kib)
+        if self._link.config.memory_limit_bytes:
+            # The reply arrives before the next page.
+            self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
+            free_amounts.append(limit.limit_bytes - self._store_bytes - held_bytes)
+        reserve_bytes = min(RESERVE_BYTES, 2 * limit.limit_bytes // RESERVE_DIVISOR)
+        return all(free_bytes >= reserve_bytes for free_bytes in free_amounts)
+
+    def _on_status(self, reply: WireReply) -> None:
+        if not reply[REPLY_STATUS]:
+            self._store_bytes = parse_status(reply)["state_bytes"]

@@ -1,0 +1,253 @@
+"""Turns: large reads wait until the port has memory for their responses.
+
+A read whose result exceeds `SMALL_READ_BYTES` needs a *turn*, which lasts until its response has been sent. Reads of
+one page and longer reads wait in separate lanes, so that a burst of lists does not delay the get of a large value.
+
+Rules of a lane:
+- Turns start in order of arrival, and at most `MAX_READERS` of them read at a time. A read that waits for its turn
+  holds no records and has no revision yet.
+- The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
+  may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
+
+      held bytes ≤ budget_bytes + MAX_READERS x one page + the largest response
+
+- A connection that holds its share of the budget is passed over, so that a slow client delays only its own reads.
+- A connection whose client does not read loses its turns: after `STALL_TIMEOUT_S` if the lane is full, and otherwise
+  after `SLOW_READER_TIMEOUT_S`.
+
+A turn passes its response to the connection one part at a time, so the limits of `grpc/limits.py` do not apply to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from danube_raft.config import MIB
+from danube_raft.grpc import limits
+from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import Exchange
+from danube_raft.node.etcd.chunks import ChunkedMessage
+from danube_raft.node.etcd.records import EtcdError, server_error
+
+SMALL_READ_BYTES = 128 << 10
+"""A result of up to this size needs no turn."""
+SHORT_READ_BYTES = 2 * MIB
+"""The largest result in `SHORT_LANE`."""
+MAX_READERS = 2
+"""With two, the kv-server reads one page while this process encodes another. More would only delay small requests."""
+MAX_BUDGET_BYTES: Final = 64 * MIB
+BUDGET_DIVISOR: Final = 16
+"""The budget of a lane is at most this fraction of the node's memory limit."""
+CONNECTION_SHARE_DIVISOR: Final = 4
+MAX_WAITING_BYTES = 128 * MIB
+WAITING_OVERHEAD_BYTES: Final = 4_096
+"""The limit on the requests that wait in a lane, and what each counts in addition to its size."""
+MAX_RESPONSE_BYTES: Final = 2**31 - 1
+"""The limit of protobuf, and of etcd."""
+STALL_TIMEOUT_S = 3.0
+MIN_PROGRESS_BYTES = 256 << 10
+"""A client counts as not reading until it has read this much more."""
+STALL_CHECK_INTERVAL_S = 0.5
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class TakeTurn(NamedTuple):
+    """A procedure yields this before each large read. It resumes when it may read, or with EtcdError."""
+
+    lane: Lane
+    held_bytes: int = 0
+    """The memory that the procedure holds for its response."""
+
+
+class TurnResult(NamedTuple):
+    """The result of a procedure that has a turn. The receiver must send the response with the turn, or release it."""
+
+    response: Any
+    turn: Turn
+
+
+class Turn:
+    """A read in a lane. It waits, then reads, then sends."""
+
+    def __init__(self, lane: Lane, exchange: Exchange) -> None:
+        self.lane = lane
+        self.exchange = exchange
+        self.waiting_bytes = exchange.message_bytes + WAITING_OVERHEAD_BYTES
+        self.held_bytes = 0
+        self.is_sending = False
+        self.resume: Callable[[EtcdError | None], None] | None = None
+        """Continues the procedure. It is set while the turn waits to start, or to read its next page."""
+
+    def release(self) -> None:
+        """End the turn, or stop waiting for it."""
+        self.lane.release(self)
+
+
+class _Progress:
+    """How long the client of a connection has been reading less than `MIN_PROGRESS_BYTES` of its responses."""
+
+    def __init__(self) -> None:
+        self.stalled_s = 0.0
+        """Advanced by the checks, so that a pause of this process does not count against the client."""
+        self._sent_bytes = 0
+
+    def record(self, size_bytes: int) -> None:
+        self._sent_bytes += size_bytes
+        if self._sent_bytes >= MIN_PROGRESS_BYTES:
+            self.stalled_s, self._sent_bytes = 0.0, 0
+
+
+class Lane:
+    """A queue of reads, and the turns that share its budget."""
+
+    def __init__(self) -> None:
+        self.budget_bytes = MAX_BUDGET_BYTES
+        self.has_memory_for: Callable[[int], bool] = lambda _: True
+        """Whether a response that holds this many bytes, more than the budget, may grow."""
+        self._waiting: dict[object, OrderedDict[Turn, int]] = {}
+        """By connection: the turns that have not started, each with its position in the order of arrival."""
+        self._positions = itertools.count()
+        self._waiting_bytes = 0
+        self._started: dict[Turn, None] = {}
+        self._progress: dict[object, _Progress] = {}
+        """By connection, for those with a turn that sends."""
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._is_advancing = False
+
+    def take(self, turn: Turn, held_bytes: int, resume: Callable[[EtcdError | None], None]) -> None:
+        """Call `resume` when `turn` may read a page, or with the reason why it may not."""
+        if turn not in self._started:
+            if self._waiting_bytes >= MAX_WAITING_BYTES:
+                resume(server_error(Status.RESOURCE_EXHAUSTED, "too many requests"))
+                return
+            self._waiting.setdefault(turn.exchange.connection, OrderedDict())[turn] = next(self._positions)
+            self._waiting_bytes += turn.waiting_bytes
+        elif held_bytes > self.budget_bytes and (cause := self._describe_shortage(held_bytes)):
+            text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
+            resume(server_error(Status.RESOURCE_EXHAUSTED, text))
+            return
+        turn.held_bytes, turn.resume = held_bytes, resume
+        self._advance()
+
+    def _describe_shortage(self, held_bytes: int) -> str:
+        if held_bytes > MAX_RESPONSE_BYTES:
+            return "gRPC cannot carry a larger message"
+        return "" if self.has_memory_for(held_bytes) else "this node does not have the memory for more"
+
+    def start_sending(self, turn: Turn, size_bytes: int) -> Callable[[int], None]:
+        """Charge a complete response to its turn. Returns a function to report the bytes that have been sent."""
+        turn.held_bytes, turn.is_sending = size_bytes, True
+        self._started[turn] = None
+        progress = self._progress.setdefault(turn.exchange.connection, _Progress())
+        if self._stall_timer is None:
+            self._schedule_stall_check()
+        self._advance()
+        return progress.record
+
+    def release(self, turn: Turn) -> None:
+        """Remove a turn, if it is still in this lane."""
+        connection, turn.resume = turn.exchange.connection, None
+        if turn in self._waiting.get(connection, ()):
+            self._stop_waiting(turn)
+        elif turn in self._started:
+            del self._started[turn]
+            if not any(other.is_sending and other.exchange.connection is connection for other in self._started):
+                self._progress.pop(connection, None)
+            if not self._progress and self._stall_timer is not None:
+                self._stall_timer.cancel()
+                self._stall_timer = None
+            self._advance()
+
+    def _stop_waiting(self, turn: Turn) -> None:
+        queue = self._waiting[turn.exchange.connection]
+        del queue[turn]
+        if not queue:
+            del self._waiting[turn.exchange.connection]
+        self._waiting_bytes -= turn.waiting_bytes
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the turns other than the largest use the whole budget."""
+        sizes = [turn.held_bytes for turn in self._started]
+        return sum(sizes) - max(sizes, default=0) >= self.budget_bytes
+
+    def _advance(self) -> None:
+        if self._is_advancing:
+            return
+        self._is_advancing = True
+        try:
+            while (turn := self._select_next()) is not None and (resume := turn.resume) is not None:
+                if turn not in self._started:
+                    self._stop_waiting(turn)
+                self._started[turn] = turn.resume = None
+                resume(None)
+        finally:
+            self._is_advancing = False
+
+    def _select_next(self) -> Turn | None:
+        """The turn that may read a page now."""
+        readers = [turn for turn in self._started if not turn.is_sending]
+        paused = [turn for turn in readers if turn.resume is not None]
+        if self.is_full:
+            # Two reads of the same range would otherwise take turns at being the largest, and both grow.
+            largest = max(self._started, key=lambda turn: turn.held_bytes)
+            return largest if largest in paused and paused == readers else None
+        if paused or len(readers) >= MAX_READERS or not self._waiting:
+            return paused[0] if paused else None
+        bytes_by_connection: Counter[object] = Counter()
+        for turn in self._started:
+            bytes_by_connection[turn.exchange.connection] += turn.held_bytes
+        heads = [
+            next(iter(queue.items()))
+            for connection, queue in self._waiting.items()
+            if bytes_by_connection[connection] * CONNECTION_SHARE_DIVISOR < self.budget_bytes
+        ]
+        return min(heads, key=lambda head: head[1])[0] if heads else None
+
+    def _schedule_stall_check(self) -> None:
+        self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_stalls)
+
+    def _check_stalls(self) -> None:
+        self._schedule_stall_check()
+        timeout_s = STALL_TIMEOUT_S if self.is_full else limits.SLOW_READER_TIMEOUT_S
+        for progress in self._progress.values():
+            progress.stalled_s += STALL_CHECK_INTERVAL_S
+        stalled = [connection for connection, progress in self._progress.items() if progress.stalled_s > timeout_s]
+        # The waiting turns go first, or they would start in place of the others.
+        turns = [turn for connection in stalled for turn in self._waiting.get(connection, ())]
+        turns += [turn for turn in self._started if turn.exchange.connection in stalled]
+        if turns:
+            log.warning("aborted %d large reads on the etcd port: their clients did not read the responses", len(turns))
+        for turn in turns:
+            turn.exchange.abort()
+
+
+SHORT_LANE: Final = Lane()
+"""For reads that the node serves in one response."""
+LONG_LANE: Final = Lane()
+
+
+def send_response(call: Rpc, result: Any) -> None:
+    """Complete a call with the result of a procedure.
+
+    The response to a write cannot wait for a turn. It gets one at once, or else falls under the limits of the port.
+    """
+    response, turn = result if type(result) is TurnResult else (result, None)
+    message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
+    if call.exchange.is_finished:
+        call.finish()
+    elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and LONG_LANE.is_full):
+        call.finish(message.SerializeToString())
+    else:
+        turn = turn or Turn(LONG_LANE, call.exchange)
+        call.exchange.on_close = turn.release
+        call.finish_with_parts(message, turn.lane.start_sending(turn, message.size_bytes))
+        return
+    if turn is not None:
+        turn.release()
