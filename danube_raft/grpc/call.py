@@ -135,12 +135,12 @@ class GrpcCall:
 
     def _receive(self, data: bytes) -> None:
         exchange = self.exchange
-        if self._buffer:
+        if was_buffering := bool(self._buffer):
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
                 self._enforce_buffer_limit()
                 return
-            data, self._needed_bytes = bytes(self._buffer), 0
+            data, self._buffer, self._needed_bytes = bytes(self._buffer), b"", 0
         offset, total_bytes = 0, len(data)
         while (payload_offset := offset + _MESSAGE_PREFIX_BYTES) <= total_bytes and not (
             exchange.is_finished or exchange.is_working
@@ -168,7 +168,7 @@ class GrpcCall:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
-        if offset == total_bytes and not self._buffer:
+        if offset == total_bytes and not was_buffering:
             return
         self._buffer = b"" if exchange.is_finished or exchange.is_working else bytearray(data[offset:])
         self._enforce_buffer_limit()

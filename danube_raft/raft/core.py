@@ -171,7 +171,7 @@ class Core:
         state.messages += state.writes.ack(write_seq)
         if state.pending_snapshot is not None:
             state.finish_install(write_seq)
-        state.log.evict(state.writes.durable_index)
+        state.log.evict(state.writes.durable_index, state.delivery.delivered_index)
         if state.role == LEADER:
             leader.advance_commit(state)
         elif state.role == CANDIDATE:

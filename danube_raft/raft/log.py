@@ -17,7 +17,7 @@ from bisect import bisect_right
 from typing import NamedTuple
 
 from danube_raft.wire import local
-from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, Entry
+from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entry
 
 
 class EntrySize(NamedTuple):
@@ -152,11 +152,18 @@ class Log:
         self.first_cached_index = index + 1
         self.truncation_count += 1
 
-    def evict(self, durable_index: int) -> None:
-        """Evict the oldest payloads from a full cache, but only durable ones: they can be read back."""
+    def evict(self, durable_index: int, delivered_index: int = 0) -> None:
+        """Evict the oldest payloads from a full cache, but only durable ones: they can be read back.
+
+        One large entry may exceed the limit until it is delivered, because reading it back takes several copies.
+        """
         while self._cache_bytes > self._cache_max_bytes and self.first_cached_index <= durable_index:
-            entry = self._cache.pop(self.first_cached_index)
-            self._cache_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
+            size = len(self._cache[self.first_cached_index].payload) + ENTRY_OVERHEAD_BYTES
+            is_awaited = size > LARGE_ENTRY_BYTES and self.first_cached_index > delivered_index
+            if is_awaited and self._cache_bytes - size <= self._cache_max_bytes:
+                return
+            del self._cache[self.first_cached_index]
+            self._cache_bytes -= size
             self.first_cached_index += 1
 
     def get(self, index: int) -> Entry | None:

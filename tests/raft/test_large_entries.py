@@ -27,6 +27,20 @@ def test_leader_has_more_time_to_write_a_large_entry():
     assert cluster[1].role != "leader"
 
 
+def test_entry_above_the_cache_limit_is_not_read_back():
+    cluster = Cluster(log_cache_bytes=MIB)
+    cluster.elect(1)
+    cluster.propose(1, LARGE_PAYLOAD)
+    cluster.sync(1)
+    log = cluster[1]._state.log
+    large_index = log.last_index
+    assert log.get(large_index) is not None
+    cluster.settle()
+    cluster.propose(1)
+    cluster.settle()
+    assert log.get(large_index) is None
+
+
 def test_entry_above_the_window_is_accepted_beside_small_ones():
     cluster = Cluster(unacked_write_max_bytes=4 * MIB)
     cluster.elect(1)

@@ -51,6 +51,8 @@ NODE_REQUEST_TIMEOUT_MS = 7_000
 
 After it the call fails with UNAVAILABLE, so that its client tries another node.
 """
+REQUEST_BYTES_PER_ADDED_MS = 256
+"""A large request waits longer, because it can take seconds even with a quorum."""
 WAIT_UNTIL_CLIENT_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 
@@ -160,6 +162,7 @@ class Execution:
         "_retryable_request",
         "_timeout_ms",
         "_turn",
+        "node_timeout_ms",
         "write_error",
     )
 
@@ -186,6 +189,7 @@ class Execution:
         """The operation name and the ID of the last request."""
         self._retryable_request: NodeRequest | None = None
         """The last request, while it is still eligible for one retry after a denial."""
+        self.node_timeout_ms = NODE_REQUEST_TIMEOUT_MS
         self.write_error: EtcdError | None = None
         """Fails the procedure instead of its first write."""
 
@@ -269,7 +273,7 @@ class Execution:
         operation, consistency, timeout_ms, user, _ = node_request
         op_name = operation.declaration.name
         if timeout_ms is None:
-            timeout_ms = min(self._timeout_ms, NODE_REQUEST_TIMEOUT_MS)
+            timeout_ms = min(self._timeout_ms, self.node_timeout_ms)
         elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
             timeout_ms = self._timeout_ms
         link = self._client.link
@@ -314,6 +318,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         except EtcdError as error:
             on_error(error)
             return
+        execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
         execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
         exchange.on_close = execution.cancel
         execution.step(None)
