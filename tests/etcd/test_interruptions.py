@@ -90,8 +90,9 @@ async def test_single_failed_leadership_poll_does_not_report_leader_loss():
     assert leader_reports == [True, True, False]
 
 
-@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.MAX_LEADER_REQUEST_ATTEMPTS, "14")])
-async def test_member_remove_retries_through_election(failures, status):
+@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (100, "14")])
+async def test_member_remove_retries_through_election(monkeypatch, failures, status):
+    monkeypatch.setattr(cluster, "monotonic", lambda: -failures / 10)
     call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
     call.send(ID=7, end=True)
     responses = {
@@ -105,6 +106,18 @@ async def test_member_remove_retries_through_election(failures, status):
         on_reply(error_reply(NoLeader) if op == "change_etcd_members" and failures >= 0 else responses[op])
     call.client.step()
     assert call.client.response(call.stream_id)[2]["grpc-status"] == status
+
+
+async def test_member_change_stops_polling_when_its_client_is_gone():
+    call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
+    call.send(ID=7, end=True)
+    call.link.requests.pop()[2](reply({"feature_level": 4, "state_bytes": 0, "etcd_members": ()}))
+    call.client.server.connection_lost()
+    call.link.requests.pop()[2](error_reply(NoLeader))
+    while call.link.requests:
+        op, _, on_reply = call.link.requests.pop()
+        assert op == "leadership_poll"
+        on_reply(reply(0, 2, ""))
 
 
 @pytest.mark.process

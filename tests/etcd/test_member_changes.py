@@ -84,10 +84,30 @@ def test_member_add_waits_for_node_that_is_still_starting(run_change):
 
 
 def test_promote_waits_for_the_learner_after_a_long_election(run_change):
-    election = [error_reply(errors.NoLeader)] * round(
-        1_000 * cluster.MEMBER_CHANGE_START_TIMEOUT_S / cluster.RETRY_DELAY_MS + 1
-    )
-    assert run_change("promote", [*election, LAGGING, DONE])[0] is None
+    error, _, duration_ms = run_change("promote", [*[error_reply(errors.NoLeader)] * 50, LAGGING, DONE])
+    assert (error, duration_ms > 1_000 * cluster.NODE_WAIT_TIMEOUT_S) == (None, True)
+
+
+@pytest.mark.parametrize("action", CALLS)
+@pytest.mark.parametrize(
+    "state", [STARTED, UNCERTAIN, error_reply(errors.NoLeader), error_reply(errors.MembersChanging)]
+)
+@pytest.mark.parametrize(("timeout_ms", "expected_ms"), [(50, 50), (1_000, 1_000), (ETCDCTL_TIMEOUT_MS, 4_500)])
+def test_unfinished_member_change_uses_its_deadline(run_change, action, state, timeout_ms, expected_ms):
+    assert run_change(action, [state], timeout_ms, level=4)[2] == pytest.approx(expected_ms, abs=2)
+
+
+@pytest.mark.parametrize(
+    ("state", "timeout_ms", "expected_ms"),
+    [(STARTED, 90_000, 89_500), (STARTED, 0, 59_500), (error_reply(errors.NoLeader), 90_000, 7_000)],
+)
+def test_long_member_change_ends_early_only_without_a_leader(run_change, state, timeout_ms, expected_ms):
+    assert run_change("add", [state], timeout_ms, level=4)[2] == pytest.approx(expected_ms, abs=100)
+
+
+def test_member_add_that_commits_at_once_needs_no_long_deadline(run_change):
+    error, _, duration_ms = run_change("add", [STARTED, STARTED, DONE], 20, level=4)
+    assert (error, duration_ms < 10) == (None, True)
 
 
 @pytest.mark.parametrize(

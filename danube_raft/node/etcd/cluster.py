@@ -27,6 +27,7 @@ from danube_raft.node.etcd.service import (
     Procedure,
     parse_status,
     serve_unary,
+    usable_time_s,
 )
 from danube_raft.wire import features
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, WireReply
@@ -46,36 +47,13 @@ from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
 MAX_MEMBER_ID = (1 << 64) - 1
-MAX_LEADER_REQUEST_ATTEMPTS = 30
-RETRY_DELAY_MS = 100
-"""With `MAX_LEADER_REQUEST_ATTEMPTS`, this covers an election."""
-MEMBER_CHANGE_START_TIMEOUT_S = 2.0
-"""How long a change waits for a new node to respond or a learner to catch up. The error must reach etcdctl before its
-5 s timeout."""
-MEMBER_CHANGE_TIMEOUT_S = 60.0
-"""How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
-DEADLINE_MARGIN_S = 0.5
-"""A change fails this long before the client's deadline, so that the client receives the reason."""
-
-
-def _wait_before_retry() -> Procedure:
-    """Wait for `RETRY_DELAY_MS`, or until the leader changes."""
-    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
-    yield NodeRequest(
-        LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=RETRY_DELAY_MS)
-    )
-
-
-def _query_leader(node_request: NodeRequest) -> Procedure:
-    """Send a query to the leader. Retry during an election, which removing the leader causes."""
-    for _ in range(MAX_LEADER_REQUEST_ATTEMPTS - 1):
-        try:
-            return (yield node_request)
-        except EtcdError as error:
-            if error.code != NoLeader.code:
-                raise
-        yield from _wait_before_retry()
-    return (yield node_request)
+MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS = 2, 100
+"""The pause between two requests is a quarter of the call's duration so far, within these bounds."""
+NODE_WAIT_TIMEOUT_S = 2.0
+"""How long a call waits for a new node to respond or join, or for a learner to catch up. etcd responds at once instead,
+so this wait takes at most half of the remaining time, and never costs the client its response."""
+DEFAULT_MEMBER_CHANGE_TIMEOUT_MS = 60_000
+"""The timeout of a call without a deadline."""
 
 
 def _fill_member_list(response: Any, reply: WireReply, except_member_id: int = 0) -> Any:
@@ -114,17 +92,12 @@ class _MemberChange:
 
     def __init__(self, change: ChangeEtcdMembersOp, timeout_ms: int) -> None:
         self._change = change
-        self._started_at = monotonic()
-        timeout_s = timeout_ms / 1_000
-        self._time_limit_s = (
-            min(MEMBER_CHANGE_TIMEOUT_S, max(timeout_s - DEADLINE_MARGIN_S, timeout_s / 2))
-            if timeout_ms
-            else MEMBER_CHANGE_TIMEOUT_S
-        )
+        self._started_at = self._leader_seen_at = monotonic()
+        self._give_up_at = self._started_at + usable_time_s(timeout_ms or DEFAULT_MEMBER_CHANGE_TIMEOUT_MS)
         self._native_change: ChangeMembersOp | None = None
         """The request to send instead of `_change`, below `features.ETCD_MEMBERS`."""
-        self._first_reply_at: float | None = None
-        """`MEMBER_CHANGE_START_TIMEOUT_S` starts at the leader's first reply, because an election may precede it."""
+        self._reject_at: float | None = None
+        """When a change that cannot start is rejected. Set by the leader's first reply, which may follow an election."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 
@@ -169,46 +142,68 @@ class _MemberChange:
         return server_error(Status.FAILED_PRECONDITION, text)
 
     def _read_members_after_change(self, leader_reply: WireReply) -> Procedure:
-        """Read the members. If the node of a new member is already running, wait for it while there is time."""
-        yield from _query_leader(NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE))
+        """Read the members. If the node of a new member is already running, wait briefly for it to join."""
+        while True:
+            try:
+                yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, self._request_timeout_ms)
+                break
+            except EtcdError as error:
+                if error.code != NoLeader.code or not self._can_retry:
+                    raise
+            yield from self._pause()
         is_node_running = ChangeMembersOp.read_result(leader_reply[REPLY_RESULT:]).progress.get("node_id")
+        wait_until = self._end_of_wait_for_node()
         while True:
             reply = yield from read_status_as_admin()
             members = parse_status(reply).get("etcd_members", ())
             reserved_ids = [member["member_id"] for member in members if not member["node_id"]]
-            if not is_node_running or self._change.member_id not in reserved_ids or self._is_out_of_time:
+            if not is_node_running or self._change.member_id not in reserved_ids or monotonic() >= wait_until:
                 return reply
-            yield from _wait_before_retry()
+            yield from self._pause()
 
     @property
     def _remaining_ms(self) -> int:
-        return round(1_000 * (self._started_at + self._time_limit_s - monotonic()))
+        return round(1_000 * (self._give_up_at - monotonic()))
 
     @property
-    def _is_out_of_time(self) -> bool:
-        """Whether the time is too short for a pause and another request."""
-        return self._remaining_ms <= 2 * RETRY_DELAY_MS
+    def _request_timeout_ms(self) -> int:
+        """The last request also gets time for its reply, because a timeout would make the outcome unknown."""
+        return min(max(self._remaining_ms, MAX_RETRY_DELAY_MS), NODE_REQUEST_TIMEOUT_MS)
+
+    @property
+    def _can_retry(self) -> bool:
+        """Whether to retry a failed request. Like every call, a change fails if there is no leader for too long."""
+        return self._remaining_ms > 0 and 1_000 * (monotonic() - self._leader_seen_at) < NODE_REQUEST_TIMEOUT_MS
+
+    def _end_of_wait_for_node(self) -> float:
+        return monotonic() + min(NODE_WAIT_TIMEOUT_S, self._remaining_ms / 2_000)
+
+    def _pause(self) -> Procedure:
+        """Wait before the next request, but only until the leader changes. Raises EtcdError if the client is gone."""
+        leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
+        elapsed_ms = round(1_000 * (monotonic() - self._started_at))
+        wait_ms = max(MIN_RETRY_DELAY_MS, min(elapsed_ms // 4, MAX_RETRY_DELAY_MS, self._remaining_ms // 2))
+        yield NodeRequest(
+            LeadershipPollOp(known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=wait_ms)
+        )
 
     def _poll_until_done(self) -> Procedure:
         """Poll until the change is complete, also during the election that follows the leader's removal."""
-        failure_count = 0
         while True:
             change = self._native_change or self._change._replace(is_repeat=self._may_have_started)
             try:
-                reply = yield NodeRequest(change, timeout_ms=min(max(1, self._remaining_ms), NODE_REQUEST_TIMEOUT_MS))
+                reply = yield NodeRequest(change, timeout_ms=self._request_timeout_ms)
             except EtcdError as error:
                 self._may_have_started |= error.code == Uncertain.code
-                failure_count += 1
-                is_transient = error.code in (NoLeader.code, Uncertain.code, MembersChanging.code)
-                if not is_transient or failure_count == MAX_LEADER_REQUEST_ATTEMPTS or self._is_out_of_time:
+                if error.code not in (NoLeader.code, Uncertain.code, MembersChanging.code) or not self._can_retry:
                     raise
             else:
+                self._leader_seen_at = monotonic()
                 progress = change.read_result(reply[REPLY_RESULT:]).progress
                 if progress["done"]:
                     return reply
-                failure_count = 0
                 self._raise_if_timed_out(progress)
-            yield from _wait_before_retry()
+            yield from self._pause()
             if self._change.action == "remove" and self._may_have_started:
                 # The leader no longer responds to a node that it has removed.
                 reply = yield from read_status_as_admin()
@@ -217,8 +212,8 @@ class _MemberChange:
 
     def _raise_if_timed_out(self, progress: MemberChangeProgress) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
-        if self._first_reply_at is None:
-            self._first_reply_at = monotonic()
+        if self._reject_at is None:
+            self._reject_at = self._end_of_wait_for_node()
         if self._native_change is not None and self._change.action == "add" and not progress["node_id"]:
             rejection_reason = (
                 f"cannot add {self._native_change.node}: no node responds at this address; below feature level "
@@ -230,9 +225,9 @@ class _MemberChange:
         else:
             rejection_reason, self._may_have_started = "", True
         if self._may_have_started:
-            if self._is_out_of_time:
+            if self._remaining_ms <= 0:
                 raise server_error(Status.UNAVAILABLE, progress["waiting"])
-        elif self._is_out_of_time or monotonic() - self._first_reply_at >= MEMBER_CHANGE_START_TIMEOUT_S:
+        elif monotonic() >= self._reject_at:
             raise server_error(Status.FAILED_PRECONDITION, rejection_reason)
 
 

@@ -37,7 +37,7 @@ from danube_raft.node.etcd.request_limits import find_write_size_error
 from danube_raft.node.etcd.turns import TakeTurn, Turn, TurnResult, send_response
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
-from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
 from danube_raft.wire.lease_operations import LockWaiterOp
@@ -55,10 +55,13 @@ REQUEST_BYTES_PER_ADDED_MS = 256
 """A large request waits longer, because it can take seconds even with a quorum."""
 WAIT_UNTIL_CLIENT_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
+MAX_DEADLINE_MARGIN_S = 0.5
+SHORT_DEADLINE_S = 1.0
+"""See `usable_time_s`."""
 
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
-_CANCELLABLE_READ_OP_NAMES = (RangeOp.declaration.name, LockWaiterOp.declaration.name)
+_CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
 """The reads that fail once the client is gone."""
 
 log = logging.getLogger("danube_raft.etcd")
@@ -92,6 +95,16 @@ def parse_status(reply: WireReply) -> NodeStatus:
     return StatusOp.read_result(reply[REPLY_RESULT:]).status
 
 
+def usable_time_s(timeout_ms: int) -> float:
+    """How long a call with this client timeout keeps trying.
+
+    A short deadline is used completely. A longer one leaves a margin, so that the client receives the reason for the
+    failure instead of its own timeout.
+    """
+    timeout_s = timeout_ms / 1_000
+    return timeout_s - min(MAX_DEADLINE_MARGIN_S, max(0, timeout_s - SHORT_DEADLINE_S) / 8)
+
+
 class Client(NamedTuple):
     """The caller's identity, and the link to the node that serves it."""
 
@@ -105,6 +118,8 @@ class Client(NamedTuple):
     """Returns why this client may use neither passwords nor tokens; None if it may."""
     is_token_ignored: bool = False
     """Whether `password_error` is the reason why the client has no credentials."""
+    retry_until: float = 0.0
+    """In a call of the Auth service: the monotonic time after which it no longer retries."""
 
     def user_for_watch(self, is_resumed: bool) -> bytes:
         """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
@@ -196,7 +211,7 @@ class Execution:
     def cancel(self) -> None:
         """Handle the loss of the client.
 
-        The procedure runs to completion, but its waits and its reads of pages and lock queues fail immediately.
+        The procedure runs to completion, but its waits, pauses and reads of pages and lock queues fail immediately.
         """
         self._is_cancelled = True
         if self._last_op_name == _WATCH_POLL_OP_NAME:

@@ -31,12 +31,14 @@ from danube_raft.node.etcd.records import (
 )
 from danube_raft.node.etcd.service import (
     INTERNAL_SUPERUSER,
+    NODE_REQUEST_TIMEOUT_MS,
     READ_BARRIER,
     Client,
     NodeRequest,
     parse_status,
     require_admin,
     serve_coroutine,
+    usable_time_s,
 )
 from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_ETCD_NAME_BYTES, TOKEN_SECRET_BYTES
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, UNCONFIRMED_FEATURE_LEVEL, WireReply
@@ -67,9 +69,6 @@ from danube_raft.wire.user_operations import (
 
 AuthHandler: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
-FEATURE_LEVEL_WAIT_S: Final = 4.0
-"""How long a change waits for feature level 3, and AuthEnable for the members to confirm it. etcdctl times out after
-5 s."""
 RETRY_DELAY_S: Final = 0.1
 MAX_LOGIN_REQUEST_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""
@@ -79,16 +78,21 @@ _ROLE_NOT_FOUND_ERROR: Final = AUTH_ERRORS[accounts.NO_SUCH_ROLE]
 _ROOT_PERMISSION: Final = PermissionRow(key=b"", range_end=accounts.UNBOUNDED_END, access=FULL_ACCESS)
 
 
+def _serve(handler: AuthHandler, call: Rpc, client: Client) -> None:
+    timeout_ms = min(call.exchange.headers.timeout_ms or NODE_REQUEST_TIMEOUT_MS, NODE_REQUEST_TIMEOUT_MS)
+    serve_coroutine(handler, call, client._replace(retry_until=monotonic() + usable_time_s(timeout_ms)))
+
+
 async def _submit_auth_change(client: Client, operation: Operation[Any]) -> WireReply:
-    deadline = monotonic() + FEATURE_LEVEL_WAIT_S
+    """Submit a change. It waits for feature level 3, and AuthEnable also for the members to confirm that level."""
     while True:
         try:
             return await client.request(NodeRequest(operation))
         except EtcdError as error:
             is_feature_level_pending = error.code == ProtocolVersion.code or error.details == UNCONFIRMED_FEATURE_LEVEL
-            if not is_feature_level_pending or monotonic() >= deadline:
+            if not is_feature_level_pending or monotonic() >= client.retry_until:
                 raise
-        await asyncio.sleep(RETRY_DELAY_S)
+        await asyncio.sleep(min(RETRY_DELAY_S, client.retry_until - monotonic()))
 
 
 async def _require_valid_argument(client: Client, condition: object, error: tuple[Status, str]) -> None:
@@ -274,8 +278,7 @@ class AuthService:
             "RoleRevokePermission": _role_revoke_permission,
         }
         self.handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
-            f"/etcdserverpb.Auth/{name}": partial(serve_coroutine, handler)
-            for name, handler in handlers_by_method.items()
+            f"/etcdserverpb.Auth/{name}": partial(_serve, handler) for name, handler in handlers_by_method.items()
         }
 
     async def _enable_auth(self, _: Any, client: Client) -> Any:
