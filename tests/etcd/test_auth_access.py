@@ -19,6 +19,7 @@ from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
 from tests.etcd.test_client_isolation import error_reply, send_replies
 from tests.etcd.test_port import FakeNodeCall, next_iteration, reply
+from tests.etcd.test_watch import events_frame
 
 ROOT = {"name": "root", "password": "very-secret"}
 KEY = {"key": "YQ=="}
@@ -171,6 +172,31 @@ async def test_permission_denied_watch_is_retried_after_read_barrier():
     send_replies(call, reply())
     call.link.watch_callbacks[1](reply(1, 5))
     assert [(each.created, each.canceled) for each in call.take_responses()] == [(True, False)]
+
+
+def watch_call_with_expired_token(metadata):
+    """A call with one open watch. The node has just rejected the token for a second watch."""
+    call = FakeNodeCall("/etcdserverpb.Watch/Watch", metadata)
+    call.send(create_request={"key": b"a"})
+    call.link.watch_callbacks[0](reply(1, 5))
+    call.send(create_request={"key": b"b"})
+    call.link.watch_callbacks[1](INVALID_TOKEN_REPLY)
+    return call
+
+
+async def test_expired_token_rejects_only_the_new_watch():
+    call = watch_call_with_expired_token({})
+    send_replies(call, reply())
+    call.link.watch_callbacks[2](INVALID_TOKEN_REPLY)
+    call.link.watch_callbacks[0](events_frame(6))
+    responses = [(each.watch_id, each.canceled, len(each.events)) for each in call.take_responses()]
+    assert responses == [(0, False, 0), (-1, True, 0), (0, False, 1)]
+
+
+async def test_expired_token_makes_go_client_log_in_again():
+    call = watch_call_with_expired_token({"client-api-version": "3.7"})
+    call.client.step()
+    assert call.client.response(call.stream_id)[2]["grpc-status"] == "14"
 
 
 async def test_permission_denied_keep_alive_is_retried_after_read_barrier():

@@ -201,12 +201,13 @@ async def next_iteration():
 class FakeNodeCall:
     """A gRPC call to a port whose node is simulated by the test."""
 
-    def __init__(self, path):
+    def __init__(self, path, metadata=None):
         self.link = FakeLink()
         self.router = front.EtcdRouter(self.link, has_cluster_key=False)
         self.client = Client(self.router.serve)
         self.method = messages.METHODS[path]
-        self.stream_id = self.client.request(headers=tuple((dict(REQUEST) | {":path": path}).items()), end=False)
+        headers = dict(REQUEST) | {":path": path} | (metadata or {})
+        self.stream_id = self.client.request(headers=tuple(headers.items()), end=False)
         self._read_offset = 0
 
     def send(self, data=None, end=False, **fields):

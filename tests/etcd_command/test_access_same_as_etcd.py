@@ -339,6 +339,10 @@ def test_only_idle_tokens_expire_and_their_watches_continue(ca, tmp_path_factory
                 assert "invalid auth token" in send(server, login, "KV/Range", key=b"app")["message"]
                 response = send(server, login, "Watch/Watch", create_request={"key": b"app"})
                 assert "invalid auth token" in response["cancel_reason"]
+            watch.send({"create_request": {"key": b"app"}})
+            assert "invalid auth token" in watch.receive()["cancel_reason"]
+            send(server, "root", "KV/Put", key=b"app")
+            assert watch.receive()["events"]
 
 
 def test_trusted_ca_alone_with_separate_http_urls(ca, tmp_path_factory):

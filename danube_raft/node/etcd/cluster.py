@@ -97,7 +97,7 @@ class _MemberChange:
         self._native_change: ChangeMembersOp | None = None
         """The request to send instead of `_change`, below `features.ETCD_MEMBERS`."""
         self._reject_at: float | None = None
-        """When a change that cannot start is rejected. Set by the leader's first reply, which may follow an election."""
+        """When a change that cannot start is rejected. Set at the leader's first reply, after any election."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 

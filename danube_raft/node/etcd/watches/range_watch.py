@@ -84,6 +84,7 @@ class WatchOwner(Protocol):
     watches_awaiting_credit: set[RangeWatch]
     has_unread_responses: bool
     were_credentials_accepted: bool
+    can_client_resume: bool
 
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
     def write(self, revision: int, *parts: bytes) -> None: ...
@@ -253,10 +254,15 @@ class RangeWatch:
             self._stream.send_queued_responses()
 
     def _needs_new_login(self, reply: WireReply) -> bool:
-        """Whether the credentials of the call were valid, and no longer are."""
+        """Whether the credentials of the call were valid, and no longer are.
+
+        An expired token fails only new watches. As in etcd, such a watch is rejected and the others continue, unless
+        the client would resume all of them with a new token.
+        """
         return (
             reply[REPLY_STATUS] == Unauthenticated.code
             and self._stream.were_credentials_accepted
+            and (self.was_create_response_sent or self._stream.can_client_resume)
             and translate_error(reply).details in LOGIN_ERRORS
         )
 

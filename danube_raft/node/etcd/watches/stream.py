@@ -31,6 +31,8 @@ MAX_WATCHES_PER_PORT: Final = 200_000
 MAX_QUEUED_RESPONSES: Final = 2 * MAX_WATCHES_PER_CALL
 """Create and cancel requests of one call that wait for their response. One more fails the call."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
+GO_CLIENT_HEADER: Final = "client-api-version"
+"""The metadata that etcd's Go client adds to every call."""
 
 
 def serve(call: Rpc, client: Client) -> None:
@@ -57,6 +59,8 @@ class WatchStream:
         """Whether responses are queued because the client has not read them."""
         self.were_credentials_accepted = False
         """Whether the node has accepted the credentials of this call for a watch."""
+        self.can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
+        """Whether the client is known to log in again and resume its watches when the call fails."""
         self._next_id = 0
         self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
@@ -150,7 +154,7 @@ class WatchStream:
     def close_to_force_login(self, text: str) -> None:
         """End the call, because its credentials are no longer valid. A call cannot change them.
 
-        After UNAVAILABLE, etcd's clients log in, open a new call and resume their watches. A canceled watch would stay
+        After UNAVAILABLE, the Go client logs in, opens a new call and resumes its watches. A canceled watch would stay
         closed.
         """
         self.close()
