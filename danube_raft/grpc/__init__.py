@@ -4,6 +4,7 @@
     port.py         serves connections, and detects HTTP/2 or HTTP/1.1 from the first bytes
     http2.py        an HTTP/2 connection: frames and limits                         ─┐ both create an `Exchange`
     http1.py        an HTTP/1.1 connection, built on h11                            ─┘ for each request
+    websocket.py    an HTTP/1.1 connection after its upgrade to WebSocket
     streams.py      HTTP/2 responses and their flow control
     headers.py      HPACK header blocks
     frames.py       the frames and error codes of RFC 9113

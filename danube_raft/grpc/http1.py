@@ -15,6 +15,14 @@ from danube_raft.grpc.headers import TIMEOUT_HEADER, Headers, parse_timeout
 REASON_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
+def is_websocket_request(fields: HeaderFields) -> bool:
+    """Whether a request asks for a WebSocket. It is then an HTTP/1.1 request, because HTTP/2 forbids these headers."""
+    return fields[":method"] == "GET" and all(
+        token in map(str.strip, fields.get(name, "").lower().split(","))
+        for name, token in (("upgrade", "websocket"), ("connection", "upgrade"))
+    )
+
+
 class Http1Exchange(Exchange):
     """An HTTP/1.1 request. The response uses chunked encoding unless it has a Content-Length header."""
 
@@ -32,14 +40,20 @@ class Http1Exchange(Exchange):
                 h11.Response(status_code=status, headers=list(fields.items()), reason=REASON_PHRASES.get(status, ""))
             )
 
+    def set_partial_bytes(self, size: int) -> bool:
+        self._connection.partial_message_bytes = size
+        return True
+
     def write(self, data: bytes) -> None:
+        if not self.is_finished:
+            self._write_encoded(self._connection.encode(h11.Data(data=data)))
+
+    def _write_encoded(self, data: bytes) -> None:
         connection = self._connection
-        if self.is_finished:
-            return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES:
             self.abort()
             return
-        connection.send(h11.Data(data=data))
+        connection.write(data)
         if connection.is_paused:
             connection.unsent_bytes += len(data)
         else:
@@ -53,7 +67,7 @@ class Http1Exchange(Exchange):
             self._connection.start_next_request()
 
     @property
-    def connection(self) -> object:
+    def connection(self) -> Http1:
         return self._connection
 
     def abort(self) -> None:
@@ -62,7 +76,7 @@ class Http1Exchange(Exchange):
             self._connection.close()
 
     def drop(self) -> None:
-        """End the exchange because the connection is closed."""
+        """End the exchange because the connection is closed, or has switched protocols."""
         if not self.is_finished:
             self.is_finished = True
             self.notify_closed()
@@ -77,9 +91,11 @@ class Http1:
         self.is_paused = False
         self.unsent_bytes = 0
         """Bytes written since the transport paused."""
+        self.partial_message_bytes = 0
+        """Bytes buffered for an incomplete body or WebSocket message."""
         self.has_received_opening = False
         """Whether the head of a request has arrived."""
-        self._write = write
+        self.write = write
         self._request_handler = serve
         self._caller = caller
         self.close = close
@@ -89,6 +105,7 @@ class Http1:
         self._unparsed_bytes = 0
         """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
         self._is_parsing = False
+        self._receive_after_switch: Callable[[bytes], None] | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -97,6 +114,9 @@ class Http1:
 
     def receive(self, data: bytes) -> None:
         """Process bytes received from the client."""
+        if self._receive_after_switch is not None:
+            self._receive_after_switch(data)
+            return
         self._unparsed_bytes += len(data)
         if self._unparsed_bytes > limits.MAX_HEADER_BYTES + limits.MAX_MESSAGE_BYTES:
             self.close()
@@ -166,16 +186,31 @@ class Http1:
 
     def start_next_request(self) -> None:
         """Continue with the next request after a response is complete."""
-        self._exchange = None
+        self._exchange, self.partial_message_bytes = None, 0
         if self._parser.our_state is h11.DONE and self._parser.their_state is h11.DONE:
             self._parser.start_next_cycle()
             self._parse_input()
         elif self._parser.our_state is h11.MUST_CLOSE:
             self.close()
 
+    def switch_protocol(self, fields: HeaderFields, exchange: Http1Exchange, receive: Callable[[bytes], None]) -> bytes:
+        """Accept an upgrade request. `exchange` replaces it, and `receive` gets all further input.
+
+        Returns the input that has already arrived after the request.
+        """
+        assert self._exchange is not None
+        self._exchange.drop()
+        self.send(h11.InformationalResponse(status_code=101, headers=list(fields.items()), reason=REASON_PHRASES[101]))
+        self._exchange, self._receive_after_switch = exchange, receive
+        return self._parser.trailing_data[0]
+
+    def encode(self, event: h11.Event) -> bytes:
+        """The bytes of the next part of a response."""
+        return self._parser.send(event) or b""
+
     def send(self, event: h11.Event) -> None:
         """Send part of a response."""
-        self._write(self._parser.send(event) or b"")
+        self.write(self.encode(event))
 
     def resume(self) -> None:
         """Resume after the transport's write buffer has drained."""

@@ -183,6 +183,8 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(self._protocol, Http2):
             buffered_bytes += self._protocol.unsent_bytes + self._protocol.partial_message_bytes
             return BufferUsage(not self._protocol.has_sent_queued_data, buffered_bytes)
+        if self._protocol is not None:
+            buffered_bytes += self._protocol.partial_message_bytes
         return BufferUsage(self._is_writing_paused, buffered_bytes)
 
     def abort(self) -> None:

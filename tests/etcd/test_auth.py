@@ -14,6 +14,7 @@ from danube_raft.wire.passwords import hash_password
 from tests.etcd import calls
 from tests.etcd.gateway import reported_leader
 from tests.etcd.test_probes_and_routes import fetch
+from tests.etcd.websocket_client import WebSocket
 
 pytestmark = pytest.mark.process
 
@@ -221,6 +222,24 @@ def test_token_is_invalidated_only_by_password_change(root):
     assert app.error("KV/Put", key=b"app") == BAD_TOKEN
     assert app.error("Auth/Authenticate", name="app", password="secret") == LOGIN_FAILED
     app.login("app", "new").call_ok("KV/Put", key=b"app")
+
+
+@pytest.mark.parametrize(
+    ("header", "template"),
+    [("Sec-WebSocket-Protocol", "Bearer, {}"), ("Cookie", "a=b; token={}"), ("Authorization", "{}")],
+)
+def test_websocket_needs_a_token_with_permission(root, header, template):
+    for token, error in (("forged.token", BAD_TOKEN), (root.login("nobody").token, DENIED), (root.token, "")):
+        with WebSocket(root.address, headers={header: template.format(token)}) as watch:
+            assert watch.headers.get("sec-websocket-protocol") == ("Bearer" if "Bearer" in template else None)
+            watch.send({"create_request": KEY})
+            assert watch.receive()["result"].get("cancel_reason", "").partition("desc = ")[2] == error
+
+
+def test_cookie_authenticates_only_websockets(root):
+    assert (
+        NO_USER in fetch(root.address, "/v3/kv/range", "POST", '{"key": "eA=="}', {"Cookie": f"token={root.token}"})[1]
+    )
 
 
 def test_failed_login_does_not_reveal_reason(root):

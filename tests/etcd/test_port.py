@@ -70,6 +70,15 @@ def test_non_base64_key_is_rejected(address):
 
 
 @pytest.mark.process
+def test_base64_may_have_line_breaks(address):
+    for size in range(56, 62):
+        value = bytes(range(size))
+        post_json(address, "kv/put", key="Yg==\r\n", value=base64.encodebytes(value).decode())
+        (deleted,) = post_json(address, "kv/deleterange", key="Yg\n\n\n\n\n", prev_kv=True)["prev_kvs"]
+        assert base64.b64decode(deleted["value"]) == value
+
+
+@pytest.mark.process
 def test_compaction_rejects_reads_only_below_its_revision(address):
     _, previous_revision, compaction_revision = (
         int(post_json(address, "kv/put", key="Yw==")["header"]["revision"]) for _ in range(3)

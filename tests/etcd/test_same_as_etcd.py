@@ -2,18 +2,24 @@
 a leader failover."""
 
 import json
+import random
 import re
 import shlex
 import subprocess
-from base64 import b64encode
+import textwrap
+from base64 import b64decode, b64encode, urlsafe_b64encode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+from seeds import series
+from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
 from tests.etcd import differences
+from tests.etcd.calls import call
 from tests.etcd.gateway import post_json
 from tests.etcd.real_etcd import RealEtcd
+from tests.etcd.websocket_client import WebSocket
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -283,3 +289,64 @@ def test_etcdctl_output_matches_etcd(find_executable, cluster, etcd, tmp_path):
         if output != expected:
             explained_prefixes |= reasons
     assert explained_prefixes == set(differences.COMMANDS)
+
+
+def run_websocket_script(address):
+    """Yield the responses to what Vitastor's clients send, and to the other kinds of messages."""
+    with WebSocket(address) as watch, WebSocket(address, "/v3/lease/keepalive") as keep_alive:
+        yield watch.status, watch.headers
+        for watch_id in (1, 2):
+            create = {"key": b"ws/%d/" % watch_id, "range_end": b"ws/%d0" % watch_id, "start_revision": 0}
+            watch.send({"create_request": create | {"watch_id": watch_id, "progress_notify": True}})
+            yield watch.receive()
+        for value in (b"", bytes(100_000)):
+            call(address, "KV/Put", {"key": b"ws/2/a", "value": value})
+            yield watch.receive()
+        for messages in (
+            ["", {"progress_request": {}}],
+            [Ping(b"a")],
+            [BytesMessage(b'{"cancel_request": {"watch_id": 1}}\n')],
+            [TextMessage('{"cancel_re', message_finished=False), TextMessage('quest": {"watch_id": 2}}')],
+            [CloseConnection(1000)],
+        ):
+            for message in messages:
+                watch.send(message)
+            yield watch.receive()
+        call(address, "Lease/LeaseGrant", {"ID": 4_711, "TTL": 600})
+        keep_alive.send('{"ID": 4711}{"ID": "4712"}')
+        keep_alive.send({"ID": 4_711})
+        yield [keep_alive.receive() for _ in range(3)]
+
+
+def test_websocket_responses_match_etcd(cluster, etcd):
+    ours, theirs = (
+        [re.sub(r"revision': '\d+", "", repr(response)) for response in run_websocket_script(each.addresses[0])]
+        for each in (cluster, etcd)
+    )
+    assert ours == theirs
+
+
+def generate_base64(rng):
+    """Base64 in either alphabet, with or without padding and line breaks, and sometimes corrupted."""
+    text = rng.choice((b64encode, urlsafe_b64encode))(rng.randbytes(rng.choice((1, 2, 3, 4, 58, 59, 200)))).decode()
+    text = rng.choice((text, text.rstrip("=")))
+    width, line_break = rng.choice((1, 64, 76)), rng.choice(("", "\n", "\r\n"))
+    text = line_break.join(textwrap.wrap(text, width, break_on_hyphens=False)) + rng.choice(("", line_break))
+    position = rng.randint(0, len(text))
+    return text[:position] + rng.choice([*[""] * 10, *"=\n \t-+A!é"]) + text[position:]
+
+
+@pytest.mark.parametrize("seed", series(1, long=10))
+def test_base64_that_etcd_accepts_has_the_same_value(cluster, etcd, seed):
+    rng = random.Random(seed)
+    for text in [generate_base64(rng) for _ in range(60)]:
+        steps = [{"request_put": {"key": "YjY0", "value": text}}, {"request_range": {"key": "YjY0"}}]
+        responses = [post_json(each.addresses[0], "kv/txn", success=steps) for each in (cluster, etcd)]
+        ours, theirs = (
+            each.get("code") or each["responses"][1]["response_range"]["kvs"][0]["value"] for each in responses
+        )
+        if ours != theirs:
+            # The port is more lenient about padding and mixed alphabets. It never drops another character.
+            assert (theirs, type(ours)) == (3, str), text
+            digits = re.sub(r"[\r\n]", "", text).rstrip("=")
+            assert b64decode(ours) == b64decode(digits + "=" * (-len(digits) % 4), "-_", validate=True), text

@@ -3,6 +3,7 @@
     calls         gRPC: several requests with arbitrary field values
     frames        HTTP/2: frames with arbitrary types, flags and streams, sometimes after a valid request
     gateway       HTTP/1.1: requests to the JSON gateway, some with a few bytes changed
+    websocket     WebSocket: frames of any type with watch and keep-alive requests, some with a few bytes changed
 
 On that port, every local client is an admin. Writes therefore stay under the fuzzer's own prefix, and requests that
 would legitimately disrupt other clients are omitted.
@@ -17,8 +18,9 @@ from hpack import Encoder
 from danube_raft.grpc.frames import PREFACE, FrameType, pack_frame
 from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH
 from danube_raft.node.etcd.messages import METHODS
+from tests.etcd.websocket_client import UPGRADE_HEADERS, upgrade_request
 
-ETCD_KINDS = ("calls", "frames", "gateway")
+ETCD_KINDS = ("calls", "frames", "gateway", "websocket")
 FUZZ_PREFIX = b"/fuzz"
 FIRST_FUZZ_LEASE = 1 << 50
 """The lowest lease ID that the fuzzer grants and revokes."""
@@ -48,6 +50,7 @@ _KEYS = (
 )
 _NUMBERS = (0, 1, 2, 1_000, (1 << 31) - 1, FIRST_FUZZ_LEASE, (1 << 63) - 1)
 _VALUES = (b"", b"v", bytes(200))
+_ODD_JSON = (b"1e999", b"NaN", b"1.5", b"9" * 5_000, b'"\\ud800"', b"null", b"[]", b"[" * 5_000)
 LIST_LENGTHS = (0, 1, 2, 130)
 """The possible lengths of a repeated field. Nested messages use only the shorter lengths."""
 
@@ -169,6 +172,35 @@ class EtcdInputs:
             parts.append(b"POST %b HTTP/1.1\r\nhost: fuzz\r\ncontent-length: %d\r\n\r\n" % (paths[0].encode(), length))
             parts.append(bytes(body))
         return b"".join(parts)
+
+    def websocket(self, rng):
+        path = rng.choice(("/v3/watch", "/v3/lease/keepalive"))
+        names = [*UPGRADE_HEADERS, "Cookie", "Sec-WebSocket-Protocol", "Content-Length", "Expect"]
+        values = (None, "", "0", "\xff", "Bearer,", "Bearer, \xff", "token=a; b", "100-continue", "close, upgrade")
+        handshake = upgrade_request(path, {rng.choice(names): rng.choice(values)} if rng.random() < 0.3 else {})
+        data = bytearray()
+        for _ in range(rng.choice((1, 5, 20))):
+            message = self._fill_fields(rng, METHODS[GRPC_METHOD_BY_PATH[path]].request(), path == "/v3/watch")
+            text = json.dumps(_to_gateway_json(message)).encode() * rng.choice((0, 1, 1, 2))
+            cut = rng.randint(0, len(text))
+            frames = rng.choices(
+                (
+                    [(0x81, text)],
+                    [(0x82, text)],
+                    [(0x01, text[:cut]), (0x89, b"ping"), (0x80, text[cut:])],
+                    [(0x81, b'{"ID": %b, "create_request": {"watch_id": %b}}' % ((rng.choice(_ODD_JSON),) * 2))],
+                    [(rng.randrange(256), rng.randbytes(rng.choice((0, 1, 2, 200))))],
+                ),
+                weights=(10, 5, 5, 1, 1),
+            )[0]
+            for first_byte, payload in frames:
+                size = len(payload)
+                length = bytes([0x80 | size]) if size < 126 else struct.pack(">BH", 0xFE, min(size, 0xFFFF))
+                # The mask is zero, as in Vitastor.
+                data += bytes([first_byte]) + length + bytes(4) + payload
+        for _ in range(rng.choice((0, 0, 3))):
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        return handshake + data
 
 
 def _to_gateway_json(message):

@@ -17,7 +17,7 @@
     records.py    shared conversions: headers, records, key ranges and errors
     large_reads.py, turns.py     how a read finds that it is large, and how it waits for its turn
     chunks.py, response_memory.py     a large response, and whether the node has the memory for it
-    gateway.py    the JSON gateway
+    gateway.py, websocket_gateway.py    the JSON gateway; its streams over WebSocket
     front.py      routes requests, and tracks whether there is a leader
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster

@@ -12,6 +12,7 @@ from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import Exchange
+from danube_raft.grpc.http1 import is_websocket_request
 from danube_raft.node.etcd import (
     cluster,
     election,
@@ -36,6 +37,7 @@ from danube_raft.node.etcd.request_limits import max_message_bytes
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.etcd.watches import stream as watch_stream
+from danube_raft.node.etcd.websocket_gateway import WebSocketCall, serve_websocket
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
@@ -209,9 +211,15 @@ class EtcdRouter:
         elif self._admit_call_needing_leader(call, METHODS[path]):
             self._handlers[path](call, self._callers.client_for_json_request(exchange))
 
+    def _serve_websocket(self, path: str, exchange: Exchange) -> None:
+        self._handlers[path](WebSocketCall(exchange, path), self._callers.client_for_json_request(exchange))
+
     def _serve_plain_http(self, exchange: Exchange, path: str) -> None:
-        if path in GRPC_METHOD_BY_PATH:
-            respond_error(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
+        if grpc_path := GRPC_METHOD_BY_PATH.get(path):
+            if METHODS[grpc_path].is_client_streaming and is_websocket_request(exchange.headers.fields):
+                serve_websocket(exchange, partial(self._serve_websocket, grpc_path))
+            else:
+                respond_error(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
         elif path == "/version":
             respond_json(exchange, 200, VERSION_RESPONSE)
         elif path in probes.PATHS:

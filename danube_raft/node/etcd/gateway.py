@@ -97,7 +97,8 @@ _WHITESPACE_PATTERN: Final = re.compile(r"\s*")
 _BASE64_PATTERN: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 
 
-def _encode_json(value: Any) -> bytes:
+def encode_json(value: Any) -> bytes:
+    """Compact JSON, without line breaks."""
     return json.dumps(value, separators=(",", ":")).encode()
 
 
@@ -109,7 +110,7 @@ def _encode_json_parts(message: ChunkedMessage) -> Iterator[bytes]:
         is_repeated = not hasattr(getattr(summary, field_name), "DESCRIPTOR")
         fields[field_name] = [None] if is_repeated else None
     # The items replace the only null. The colon or bracket before it cannot occur in base64.
-    outline = _encode_json(
+    outline = encode_json(
         {field.name: fields[field.name] for field in summary.DESCRIPTOR.fields if field.name in fields}
     )
     head, *tail = re.split(rb"(?<=[:\[])null", outline) if message.items else (outline,)
@@ -118,7 +119,7 @@ def _encode_json_parts(message: ChunkedMessage) -> Iterator[bytes]:
         separator = b"," if position else b""
         if isinstance(item, bytes):
             chunk = json_format.MessageToDict(type(summary).FromString(item), preserving_proto_field_name=True)
-            yield separator + _encode_json(chunk[field_name])[1:-1]
+            yield separator + encode_json(chunk[field_name])[1:-1]
         else:
             yield separator
             yield from _encode_json_parts(item)
@@ -135,7 +136,7 @@ def respond(exchange: Exchange, status: int, body: bytes, fields: HeaderFields) 
 
 def respond_json(exchange: Exchange, status: int, value: Any) -> None:
     """Respond with a JSON value."""
-    respond(exchange, status, _encode_json(value), _JSON_HEADERS)
+    respond(exchange, status, encode_json(value), _JSON_HEADERS)
 
 
 def respond_error(exchange: Exchange, http_status: int, status: Status, text: str) -> None:
@@ -143,19 +144,24 @@ def respond_error(exchange: Exchange, http_status: int, status: Status, text: st
     respond_json(exchange, http_status, {"error": text, "code": int(status), "message": text})
 
 
-def _check_base64(descriptor: Any, message: dict[str, Any]) -> None:
-    """Raise ParseError if a bytes field is not base64. protobuf would drop invalid characters and so change the key."""
+def _normalize_base64(descriptor: Any, message: dict[str, Any]) -> None:
+    """Remove the line breaks from all bytes fields, and raise ParseError if one is not base64.
+
+    protobuf would drop invalid characters and so change the key, and it counts line breaks when it adds padding.
+    """
     for name, value in message.items():
         field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
-        for element in value if isinstance(value, list) else [value]:
-            if field is None or element is None:
-                continue
-            if field.message_type is not None and isinstance(element, dict):
-                _check_base64(field.message_type, element)
-            elif field.type == field.TYPE_BYTES and not (
-                isinstance(element, str) and _BASE64_PATTERN.fullmatch(element)
-            ):
+        if field is None or value is None:
+            continue
+        if field.type == field.TYPE_BYTES:  # No request has a repeated bytes field.
+            if isinstance(value, str):
+                value = message[name] = value.replace("\n", "").replace("\r", "")
+            if not (isinstance(value, str) and _BASE64_PATTERN.fullmatch(value)):
                 raise json_format.ParseError(f"{name} must be base64")
+        elif field.message_type is not None:
+            for element in value if isinstance(value, list) else [value]:
+                if isinstance(element, dict):
+                    _normalize_base64(field.message_type, element)
 
 
 class JsonCall:
@@ -166,8 +172,7 @@ class JsonCall:
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
         self._method = METHODS[path]
-        self._body_chunks: list[bytes] = []
-        self._body_bytes = 0
+        self._body = bytearray()
         self._max_protobuf_bytes = exchange.max_message_bytes
         exchange.max_message_bytes *= JSON_BYTES_PER_PROTOBUF_BYTE
         self._has_sent_headers = False
@@ -179,21 +184,27 @@ class JsonCall:
             exchange.deadline_timer = asyncio.get_running_loop().call_later(timeout_ms / 1_000, on_deadline)
 
     def _receive(self, data: bytes) -> None:
-        self._body_bytes += len(data)
-        if self._body_bytes > (max_bytes := self.exchange.max_message_bytes):
+        body_bytes = len(self._body) + len(data)
+        if body_bytes > (max_bytes := self.exchange.max_message_bytes):
             self.finish(
                 status=Status.RESOURCE_EXHAUSTED, text=f"the request body is too large: the limit is {max_bytes} bytes"
             )
-        elif not self.exchange.set_partial_bytes(self._body_bytes):
+        elif not self.exchange.set_partial_bytes(body_bytes):
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="too many incomplete requests on this connection")
         else:
-            self._body_chunks.append(data)
+            self._body += data
 
     def _on_request_end(self) -> None:
+        self._process_body(default_text="{}")
+        self.on_end()
+
+    def _process_body(self, default_text: str) -> None:
         """Process the request body, which may contain several concatenated JSON messages."""
         decoder, offset = json.JSONDecoder(), 0
+        body, self._body = self._body, bytearray()
+        self.exchange.set_partial_bytes(0)
         try:
-            text = b"".join(self._body_chunks).decode().strip() or "{}"
+            text = body.decode().strip() or default_text
             while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
                 value, offset = decoder.raw_decode(text, offset)
                 offset = _WHITESPACE_PATTERN.match(text, offset).end()  # type: ignore[union-attr]
@@ -205,13 +216,11 @@ class JsonCall:
                 self.on_message(message)
         except (ValueError, TypeError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
-            return
-        self.on_end()
 
     def _parse_message(self, value: Any) -> Any:
         if not isinstance(value, dict):
             raise json_format.ParseError("the request must be a JSON object")
-        _check_base64(self._method.request.DESCRIPTOR, value)
+        _normalize_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 
     def _to_json(self, message: bytes) -> Any:
@@ -228,7 +237,10 @@ class JsonCall:
 
     def send(self, message: bytes) -> None:
         self.open()
-        self.exchange.write(_encode_json({"result": self._to_json(message)}) + b"\n")
+        self._write_line({"result": self._to_json(message)})
+
+    def _write_line(self, value: Any) -> None:
+        self.exchange.write(encode_json(value) + b"\n")
 
     def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
         assert isinstance(message, ChunkedMessage)
@@ -254,5 +266,5 @@ class JsonCall:
                 "http_code": HTTP_STATUS_BY_GRPC_STATUS[status],
                 "message": text,
             }
-            self.exchange.write(_encode_json({"error": error}) + b"\n")
+            self._write_line({"error": error})
         self.exchange.finish()
