@@ -112,12 +112,10 @@ async def test_member_change_stops_polling_when_its_client_is_gone():
     call = FakeNodeCall("/etcdserverpb.Cluster/MemberRemove")
     call.send(ID=7, end=True)
     call.link.requests.pop()[2](reply({"feature_level": 4, "state_bytes": 0, "etcd_members": ()}))
+    call.link.abandon = lambda _: call.link.requests.pop()[2](CONNECTION_LOST_REPLY)
     call.client.server.connection_lost()
     call.link.requests.pop()[2](error_reply(NoLeader))
-    while call.link.requests:
-        op, _, on_reply = call.link.requests.pop()
-        assert op == "leadership_poll"
-        on_reply(reply(0, 2, ""))
+    assert call.link.requests == []
 
 
 @pytest.mark.process
