@@ -241,10 +241,13 @@ class ClientPort:
 
     def _start_listening(self) -> None:
         if self._etcd_ipc_address:
-            # Each bind reads this option. The etcd process has already applied the limits to its clients' requests.
+            # Each bind reads these options. The etcd process has already applied the limits to its clients' requests,
+            # and bounds their number. One iteration may have a reply message for each of their hosts and users.
             self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
+            self.socket.sndhwm = 0
             bind_or_connect(self.socket, self._etcd_ipc_address, bind=True)
             self.socket.setsockopt(zmq.MAXMSGSIZE, self._config.client_frame_limit_bytes)
+            self.socket.sndhwm = self._config.client_queue_max_messages
         if self._config.has_client_port:
             self._tcp_endpoint = listen(self.socket, self._config.client_listen)
         else:

@@ -528,6 +528,20 @@ def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
     port.close()
 
 
+def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
+    """Its clients on a thousand hosts get a thousand messages in one iteration."""
+    etcd_address = f"ipc://{tmp_path_factory.mktemp('etcd')}/s"
+    port = ClientPort(context, Config(client_listen=free_address()), Counter(), etcd_ipc_address=etcd_address)
+    port.send([OpenPort()])
+    with context.socket(zmq.DEALER) as link:
+        link.linger, link.rcvhwm = 0, 1
+        link.connect(etcd_address)
+        link.send_multipart([b"", b"body"])
+        (message,) = receive_messages(port, 1)
+        assert port.send([(message.envelope, bytes(10_000))] * 1_000) == []
+    port.close()
+
+
 @pytest.mark.parametrize("kind", [ClientPort, PeerPort])
 def test_port_applies_backpressure_to_sender(context, kind):
     """Otherwise a thousand messages of 2 MiB (2 GiB) could be queued per connection."""
