@@ -111,12 +111,15 @@ async def test_password_hashing_threads_are_shared_fairly_among_hosts(hashed_pas
     assert hashed_passwords.index(b"right") == 1
 
 
-@pytest.mark.parametrize(
-    ("limit", "users"),
-    [("MAX_LOGIN_QUEUE_LENGTH", "aaa"), ("MAX_QUEUED_HASHES_PER_HOST", "abc"), ("MAX_QUEUED_LOGINS", "abc")],
-)
-async def test_full_login_queue_rejects_only_its_own_host(hashed_passwords, monkeypatch, limit, users):
-    monkeypatch.setattr(logins, limit, 2)
+@pytest.mark.parametrize("users", [["app"] * 1_100, [f"app{number}" for number in range(300)]], ids=["one", "many"])
+async def test_burst_of_logins_from_one_host_is_served(hashed_passwords, users):
+    verifier = logins.Logins()
+    assert all(await asyncio.gather(*[verifier.verify("proxy", user, b"p", b"p") for user in users]))
+
+
+@pytest.mark.parametrize("users", ["aaa", "abc"])
+async def test_full_login_queue_rejects_only_its_own_host(hashed_passwords, monkeypatch, users):
+    monkeypatch.setattr(logins, "MAX_QUEUED_LOGINS", 2)
     verifier = logins.Logins()
     flood = [verifier.verify("evil", user, b"guess", None) for user in users]
     *_, rejected, other_host_result = await asyncio.gather(

@@ -154,8 +154,10 @@ async def test_too_many_pending_watch_requests_fail_call(monkeypatch):
     call = FakeNodeCall(PATH)
     for _ in range(3):
         call.send(create_request={"key": b"a"})
+    for _ in range(3):
+        call.send(create_request={"key": b"a", "start_revision": -1})
     assert call.client.response(call.stream_id)[2]["grpc-status"] == "8"
-    assert call.link.one_way_requests == [("watch_cancel", 1), ("watch_cancel", 2)]
+    assert call.link.one_way_requests == [("watch_cancel", number) for number in (1, 2, 3)]
 
 
 async def test_compacted_watch_keeps_id_until_cancelled():

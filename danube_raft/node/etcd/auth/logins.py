@@ -40,10 +40,6 @@ GUESS_INTERVAL_S: Final = 0.5
 """After `FAILURES_BEFORE_THROTTLING`, a queue gets one new guess per this interval."""
 FAILURE_EXPIRY_S: Final = 2 * GUESS_INTERVAL_S
 """Longer than `GUESS_INTERVAL_S`, so that a queue stays slow while the guesses continue."""
-MAX_LOGIN_QUEUE_LENGTH: Final = 1_000
-"""Logins that wait in the queue of one host and user."""
-MAX_QUEUED_HASHES_PER_HOST: Final = 256
-"""Hashes of one host that wait for a thread."""
 MAX_QUEUED_LOGINS: Final = 20_000
 """Logins that wait in all queues, and hashes of all hosts.
 
@@ -57,8 +53,7 @@ log = logging.getLogger("danube_raft.etcd")
 class _KeyedQueues:
     """A FIFO queue for each key. Only the head of a queue runs."""
 
-    def __init__(self, length_max: int) -> None:
-        self._length_max = length_max
+    def __init__(self) -> None:
         self._locks: dict[Hashable, asyncio.Lock] = {}
         self._queue_length_by_key: dict[Hashable, int] = {}
         self._total_length = 0
@@ -67,7 +62,7 @@ class _KeyedQueues:
     async def wait_until_first_in_queue(self, key: Hashable) -> AsyncIterator[None]:
         """Wait for the head of a queue. Raises EtcdError if the queue is full."""
         length = self._queue_length_by_key.get(key, 0)
-        if length >= self._length_max or (length and self._total_length >= MAX_QUEUED_LOGINS):
+        if length and self._total_length >= MAX_QUEUED_LOGINS:
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
         self._queue_length_by_key[key] = length + 1
         self._total_length += 1
@@ -86,8 +81,8 @@ class Logins:
 
     def __init__(self) -> None:
         self._thread_pool = ThreadPoolExecutor(HASH_THREAD_COUNT, "bcrypt")
-        self._login_queues = _KeyedQueues(MAX_LOGIN_QUEUE_LENGTH)
-        self._hash_queues_by_host = _KeyedQueues(MAX_QUEUED_HASHES_PER_HOST)
+        self._login_queues = _KeyedQueues()
+        self._hash_queues_by_host = _KeyedQueues()
         self._failure_counts: dict[Hashable, int] = {}
         """By throttle key (host, user, has a token): the failure count. One expires every `FAILURE_EXPIRY_S`."""
         self._result_cache: OrderedDict[bytes, bool] = OrderedDict()

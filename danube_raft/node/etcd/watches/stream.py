@@ -24,12 +24,10 @@ from danube_raft.node.etcd.watches.progress import ProgressNotifier
 from danube_raft.node.etcd.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields
 from danube_raft.node.etcd.watches.starts import start_limiter_for_link
 
-MAX_WATCHES_PER_CALL: Final = 20_000
-"""Maximum watches per call. The Go client multiplexes all its watches on one call."""
 MAX_WATCHES_PER_PORT: Final = 200_000
-"""Watches of all clients of this port."""
-MAX_QUEUED_RESPONSES: Final = 2 * MAX_WATCHES_PER_CALL
-"""Create and cancel requests of one call that wait for their response. One more fails the call."""
+"""Watches of all clients of this port. One call may have all of them, because the Go client opens only one."""
+MAX_QUEUED_RESPONSES: Final = 40_000
+"""Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
@@ -69,7 +67,7 @@ class WatchStream:
     def on_request(self, request: Any) -> None:
         """Process a request of the client."""
         kind = request.WhichOneof("request_union")
-        if len(self._response_queue) >= MAX_QUEUED_RESPONSES:
+        if len(self._response_queue) >= MAX_QUEUED_RESPONSES + len(self.watches_by_id):
             self.close()
             self.call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
         elif kind == "create_request":
@@ -99,10 +97,7 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self.watches_by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if (
-            len(self.watches_by_id) >= MAX_WATCHES_PER_CALL
-            or self.client.link.watches + self.start_limiter.queued_count >= MAX_WATCHES_PER_PORT
-        ):
+        if self.client.link.watches + self.start_limiter.queued_count >= MAX_WATCHES_PER_PORT:
             return TOO_MANY_REQUESTS
         return ""
 
