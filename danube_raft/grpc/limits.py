@@ -13,7 +13,7 @@ MAX_CONCURRENT_CALLS = 10_000
 otherwise cause unbounded work by opening and resetting streams."""
 MAX_MESSAGE_BYTES = 2 << 20
 """The default of `Exchange.max_message_bytes`, and the maximum size of a request body that no handler reads."""
-MAX_PARTIAL_MESSAGE_BYTES = 64 << 20
+MAX_PARTIAL_MESSAGE_BYTES = 128 << 20
 MIN_PARTIAL_MESSAGES = 8
 """A connection may buffer this many bytes of incomplete messages, or this many messages if that is more."""
 RECEIVE_WINDOW_BYTES = 16 << 20

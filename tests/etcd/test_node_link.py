@@ -10,9 +10,19 @@ import zmq.asyncio
 from real_node import until
 
 from danube_raft.config import Config
-from danube_raft.node.etcd import node_link
+from danube_raft.errors import Overloaded, Uncertain
+from danube_raft.node.etcd import backlog, node_link
 from danube_raft.wire import codec
-from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, REPLY_RESULT, REQUEST_ID, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import (
+    ARGS,
+    FRAME_EVENTS,
+    FRAME_PROGRESS,
+    REPLY_RESULT,
+    REPLY_STATUS,
+    REQUEST_ID,
+    TIMEOUT_MS,
+    VERSION,
+)
 
 
 class AbsentNode:
@@ -42,9 +52,13 @@ class AbsentNode:
     async def start(self, count):
         """Listen, and return the first requests that arrive."""
         self._socket.bind(self._address)
+        return await self.receive(count)
+
+    async def receive(self, count):
         received = []
         while len(received) < count:
-            received += codec.unpack_stream((await asyncio.wait_for(self._socket.recv_multipart(), 20))[-1])
+            *self._envelope, body = await asyncio.wait_for(self._socket.recv_multipart(), 20)
+            received += codec.unpack_stream(body)
         return received
 
     async def respond(self, result):
@@ -52,6 +66,11 @@ class AbsentNode:
         *envelope, body = await asyncio.wait_for(self._socket.recv_multipart(), 20)
         (request,) = codec.unpack_stream(body)
         await self._socket.send_multipart([*envelope, pack_reply(request[REQUEST_ID], 1, result)])
+
+    async def respond_with_status(self, request, status):
+        """Respond to a request that `start` or `receive` has returned."""
+        reply = (VERSION, request[REQUEST_ID], status, 7, 1, 2, 1, "", None)
+        await self._socket.send_multipart([*self._envelope, codec.pack(reply)])
 
 
 @pytest.fixture
@@ -102,6 +121,42 @@ async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address
         for key in keys:
             node.put(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
+
+
+async def test_each_response_releases_one_rejected_request_and_renewals_go_first(address, monkeypatch):
+    monkeypatch.setattr(backlog, "RELEASE_INTERVAL_S", 60)
+    with AbsentNode(address) as node:
+        for key in ("admitted", "older", "newer"):
+            node.put(key)
+        node.link.request(b"user", "lease_keep_alive", ("renewal",), node.replies.put_nowait, timeout_ms=30_000)
+        request, *others = await node.start(4)
+        for rejected in reversed(others):
+            await node.respond_with_status(rejected, Overloaded.code)
+        for expected in ("renewal", "older", "newer"):
+            await node.respond_with_status(request, 0)
+            assert (await node.reply())[REPLY_STATUS] == 0
+            (request,) = await node.receive(1)
+            assert request[ARGS] == expected
+            assert request[TIMEOUT_MS] < 30_000
+        assert node.link._queued_bytes == 0
+
+
+async def test_write_with_unknown_outcome_is_not_sent_again(address):
+    with AbsentNode(address) as node:
+        node.put("once")
+        await node.respond_with_status(*await node.start(1), Uncertain.code)
+        assert (await node.reply())[REPLY_STATUS] == Uncertain.code
+
+
+async def test_rejected_request_is_retried_for_half_of_its_timeout(address, monkeypatch):
+    with AbsentNode(address) as node:
+        node.put("key")
+        await node.respond_with_status(*await node.start(1), Overloaded.code)
+        (request,) = await node.receive(1)
+        monkeypatch.setattr(node_link, "monotonic", lambda: monotonic() + 15)
+        await node.respond_with_status(request, Overloaded.code)
+        assert await node.reply() == node_link.OVERLOADED_REPLY
+        assert node.link._queued_bytes == 0
 
 
 @pytest.fixture

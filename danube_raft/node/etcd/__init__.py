@@ -22,6 +22,7 @@
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
     node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
+    backlog.py    the requests that wait because a queue of the node was full
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor
@@ -33,8 +34,8 @@ response for its client. It reads like sequential code, and costs little more th
 Rules:
 - The only state is caches, rate limits and per-connection state. The process may exit at any time without affecting the
   node's other processes.
-- It communicates only with its own node, and does not retry requests with side effects, because etcd clients have their
-  own retry logic.
+- It communicates only with its own node, and does not retry a request that may have had an effect, because etcd
+  clients have their own retry logic.
 - Watches and keep-alives survive the failure of anything but this process, because Danube brokers up to 0.7.3 never
   reopen them.
 """

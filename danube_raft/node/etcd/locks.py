@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, NamedTuple
 
-from danube_raft.errors import Compacted, LeaseNotFound, RequestTooLarge
+from danube_raft.errors import Compacted, LeaseNotFound, Overloaded, RequestTooLarge
 from danube_raft.grpc.call import Status
 from danube_raft.kv.results import LOCK_KEY_COLLISION, TOO_MANY_LOCK_KEYS, error_message
 from danube_raft.node.etcd import kv, messages
@@ -155,13 +155,13 @@ def _await_departure(key: bytes, predecessor_key: bytes, revision: int) -> Gener
 def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, WireReply, WireReply | None]:
     """Wait for at most `LONG_POLL_TIMEOUT_MS` until a key with this prefix may have changed after this revision.
 
-    Returns the reply with the events, or None if they have been compacted.
+    Returns the reply with the events, or None if they have been compacted or the node has too many polls.
     """
     poll = WatchPollOp(prefixes=prefix, after_revision=revision, wait_ms=LONG_POLL_TIMEOUT_MS)
     try:
         return (yield NodeRequest(poll, timeout_ms=2 * LONG_POLL_TIMEOUT_MS))
     except EtcdError as error:
-        if error.code != Compacted.code:
+        if error.code not in (Compacted.code, Overloaded.code):
             raise
         return None
 

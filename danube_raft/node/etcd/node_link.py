@@ -1,9 +1,9 @@
 """The etcd process's connection to the kv-server of its node.
 
-It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
-logic. The requests of one event-loop iteration are sent in one frame. On an overloaded host, writes and linearizable
-reads may be held until more arrive (`batch_window.py`). Other requests overtake them, which is safe because a held
-request has no response yet.
+It sends requests like any client, but only to this node, and retries only what the node has rejected as Overloaded
+(`backlog.py`). The requests of one event-loop iteration are sent in one frame. On an overloaded host, writes and
+linearizable reads may be held until more arrive (`batch_window.py`). Other requests overtake them, which is safe
+because a held request has no response yet.
 
 Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the node does not respond.
 A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it can restart.
@@ -33,17 +33,20 @@ from zmq.utils.monitor import recv_monitor_message
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, RequestTooLarge, Uncertain
+from danube_raft.node.etcd.backlog import Backlog
 from danube_raft.node.etcd.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
     BatchWindow,
 )
+from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     LINEARIZABLE,
+    OP,
     REPLY_REQUEST_ID,
     REPLY_RESULT,
     REPLY_STATUS,
@@ -55,6 +58,7 @@ from danube_raft.wire.client import (
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     GUARANTEED_REQUESTS_PER_FRAME,
@@ -71,6 +75,7 @@ _SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _CALLBACK_TUPLE_INDEX: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
+_OVERLOADED: Final = Overloaded.code
 _REPLY_HEADER_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
@@ -79,7 +84,7 @@ MAX_COPIED_BODY_BYTES = 4 << 20
 MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not."""
 MAX_QUEUE_BYTES = 128 << 20
-"""Requests that were not sent yet."""
+"""Requests that were not sent yet, or are in the backlog."""
 REQUEST_OVERHEAD_BYTES = 200
 """The overhead that each request counts against `MAX_QUEUE_BYTES` in addition to its packed size."""
 SOCKET_QUEUE_FRAMES = 32
@@ -109,6 +114,15 @@ def _invoke_reply_callback(callback: ReplyCallback, reply: WireReply) -> None:
         raise  # The event loop's exception handler exits the process.
     except Exception:
         log.exception("failed to deliver a response to an etcd client")
+
+
+def _remaining_ms(reply_deadline: float) -> int:
+    """The time that the node has left for a request."""
+    return int((reply_deadline - monotonic()) * 1_000) - REPLY_GRACE_MS
+
+
+def _pack_with_timeout(request: WireArray, timeout_ms: int) -> bytes:
+    return codec.pack((*request[:TIMEOUT_MS], timeout_ms, *request[TIMEOUT_MS + 1 :]))
 
 
 def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
@@ -201,8 +215,10 @@ class NodeLink:
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._request_ids = itertools.count(1)
-        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes]] = {}
-        """By id: the callback for the response, when the response counts as lost, and the user."""
+        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, WireArray]] = {}
+        """By id: the callback for the response, when the response counts as lost, the user, and the request."""
+        self._backlog = Backlog(self._resend)
+        self._backlog_bytes_by_id: dict[int, int] = {}
         self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
         """By ID: the callback for the watch's frames, and the user."""
         self._next_keep_alive_at = 0.0
@@ -239,7 +255,8 @@ class NodeLink:
         if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
-        packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
+        request = (VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments)
+        packed = self._pack(request)
         if len(packed) > GUARANTEED_FRAME_BYTES:
             self._pack = codec.packer()  # A packer never shrinks its buffer.
             if len(packed) > MAX_COMMAND_BYTES:
@@ -249,6 +266,7 @@ class NodeLink:
             callback,
             monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
             user,
+            request,
         )
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         lane = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
@@ -283,7 +301,7 @@ class NodeLink:
 
     def _time_request(self, lane: _Lane, request_id: int) -> None:
         """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
-        callback, reply_deadline, user = self._pending_requests[request_id]
+        callback, reply_deadline, user, request = self._pending_requests[request_id]
         sent_at = monotonic()
         is_alone = len(lane.pending_ids) == 1
 
@@ -295,20 +313,44 @@ class NodeLink:
             callback(reply)
 
         lane.is_timing = True
-        self._pending_requests[request_id] = on_reply, reply_deadline, user
+        self._pending_requests[request_id] = on_reply, reply_deadline, user, request
 
-    def abandon(self, request_id: int) -> None:
-        """Stop waiting for the response to a request. Its callback receives `CONNECTION_LOST_REPLY`."""
+    def _add_to_backlog(self, request_id: int) -> None:
+        _, _, user, request = self._pending_requests[request_id]
+        size = self._backlog_bytes_by_id[request_id] = len(codec.pack(request)) + REQUEST_OVERHEAD_BYTES
+        self._queued_bytes += size
+        is_urgent = request[OP] == LeaseKeepAliveOp.declaration.name or user == pack_caller(SUPERUSER)
+        self._backlog.add(OPERATIONS[request[OP]].kind, request_id, is_urgent)
+
+    def _resend(self, request_id: int) -> bool:
+        """Send a request of the backlog again. Returns False if it is gone, or has waited for half of its timeout.
+
+        If requests waited for all of it, a lasting overload would give every write an unknown outcome.
+        """
+        if request_id not in self._backlog_bytes_by_id:
+            return False
+        _, reply_deadline, user, request = self._pending_requests[request_id]
+        remaining_ms = _remaining_ms(reply_deadline)
+        if 2 * remaining_ms < min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS):
+            self.abandon(request_id, OVERLOADED_REPLY)
+            return False
+        self._dequeue(user, request_id)
+        self._enqueue(user, request_id, _pack_with_timeout(request, remaining_ms))
+        return True
+
+    def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
+        """Stop waiting for the response to a request. Its callback receives `reply`."""
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
-            callback, _, user = pending
+            callback, _, user, _ = pending
             for lane in self._lanes:
                 lane.pending_ids.discard(request_id)
             self._dequeue(user, request_id)
-            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
+            _invoke_reply_callback(callback, reply)
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
+        self._queued_bytes -= self._backlog_bytes_by_id.pop(request_id, 0)
         for lane in self._lanes:
             if request_id in lane.held:
                 _, packed = lane.held.pop(request_id)
@@ -359,6 +401,9 @@ class NodeLink:
     def _enqueue_watch_request(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
         """Send a watch request, which is not tracked as pending."""
         packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
+        self._enqueue(user, request_id, packed)
+
+    def _enqueue(self, user: bytes, request_id: int, packed: bytes) -> None:
         self._send_queues[user][request_id] = packed
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         if not self._is_send_scheduled:
@@ -457,15 +502,14 @@ class NodeLink:
 
     def _deduct_queue_time(self, user: bytes) -> None:
         """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
-        queue, now = self._send_queues[user], monotonic()
+        queue = self._send_queues[user]
         for request_id in queue.keys() & self._pending_requests.keys():
-            _, reply_deadline, _ = self._pending_requests[request_id]
-            remaining_ms = int((reply_deadline - now) * 1_000) - REPLY_GRACE_MS
+            _, reply_deadline, _, request = self._pending_requests[request_id]
+            remaining_ms = _remaining_ms(reply_deadline)
             if remaining_ms <= 0:
                 self._dequeue(user, request_id)
                 continue
-            (request,) = codec.unpack_stream(queue[request_id])
-            packed = self._pack((*request[:TIMEOUT_MS], remaining_ms, *request[TIMEOUT_MS + 1 :]))
+            packed = _pack_with_timeout(request, remaining_ms)
             self._queued_bytes += len(packed) - len(queue[request_id])
             queue[request_id] = packed
 
@@ -485,13 +529,19 @@ class NodeLink:
     def _dispatch_replies(self, body: bytes) -> None:
         primary_link = self._primary_link
         for reply in _decode_replies(body, self._watches):
-            _, request_id, _, primary_link.cluster_id, primary_link.node_id, primary_link.term, revision = reply[
+            _, request_id, status, primary_link.cluster_id, primary_link.node_id, primary_link.term, revision = reply[
                 :REPLY_RESULT
             ]
             if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
                 primary_link.revision = revision
             self._writes.pending_ids.discard(request_id)
             self._reads.pending_ids.discard(request_id)
+            if (status == _OVERLOADED or self._backlog.heaps) and request_id in self._pending_requests:
+                if status == _OVERLOADED:
+                    self._add_to_backlog(request_id)
+                    continue
+                *_, request = self._pending_requests[request_id]
+                self._backlog.release(OPERATIONS[request[OP]].kind)
             pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
                 _invoke_reply_callback(pending[_CALLBACK_TUPLE_INDEX], reply)
@@ -516,11 +566,12 @@ class NodeLink:
         pending_requests, self._pending_requests = self._pending_requests, {}
         watches, self._watches = self._watches, {}
         self._send_queues.clear()
+        self._backlog_bytes_by_id.clear()
         for lane in self._lanes:
             lane.held.clear()
             lane.pending_ids.clear()
         self._queued_bytes = 0
-        for callback, _, _ in pending_requests.values():
+        for callback, *_ in pending_requests.values():
             _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
         for on_frame, _ in watches.values():
             _invoke_reply_callback(on_frame, CONNECTION_LOST_REPLY)
@@ -528,7 +579,7 @@ class NodeLink:
     def _sweep_timeouts(self) -> None:
         now = monotonic()
         for request_id in [
-            request_id for request_id, (_, deadline, _) in self._pending_requests.items() if deadline < now
+            request_id for request_id, (_, deadline, _, _) in self._pending_requests.items() if deadline < now
         ]:
             self.abandon(request_id)
         if now >= self._next_keep_alive_at and self._queued_bytes < MAX_QUEUE_BYTES:
