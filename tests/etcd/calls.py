@@ -40,7 +40,16 @@ def _mask_cluster_fields(message):
     return {name: name in varying_fields or _mask_cluster_fields(value) for name, value in message.items()}
 
 
-def _connect(address):
+def encode_request(method, request):
+    message = METHODS[GRPC_PATHS[method]].request()
+    return ParseDict(json.loads(_to_json(request)), message, max_recursion_depth=999).SerializeToString()
+
+
+def decode_response(method, data):
+    return _mask_cluster_fields(MessageToDict(method.response.FromString(data), preserving_proto_field_name=True))
+
+
+def connect(address):
     """`address` is `host:port`, or an object that opens the connection itself, such as `etcd_member.Endpoint`."""
     if not isinstance(address, str):
         return address.connect()
@@ -54,8 +63,8 @@ class GrpcCall:
     """One call on a connection of its own."""
 
     def __init__(self, address, method, metadata=None, use_gzip=False):
-        self._socket = _connect(address)
-        self._method, self._use_gzip = METHODS[GRPC_PATHS[method]], use_gzip
+        self._socket = connect(address)
+        self._name, self._method, self._use_gzip = method, METHODS[GRPC_PATHS[method]], use_gzip
         self._h2, self._data, self._headers = H2Connection(), bytearray(), {}
         self._h2.initiate_connection()
         headers = {":method": "POST", ":scheme": "http", ":authority": str(address), ":path": GRPC_PATHS[method]}
@@ -69,8 +78,7 @@ class GrpcCall:
         self._socket.close()
 
     def send(self, request):
-        data = ParseDict(json.loads(_to_json(request)), self._method.request(), max_recursion_depth=999)
-        self.send_serialized(data.SerializeToString())
+        self.send_serialized(encode_request(self._name, request))
 
     def send_serialized(self, data):
         data = gzip.compress(data, 1) if self._use_gzip else data
@@ -111,8 +119,7 @@ class GrpcCall:
             self._read()
         data = gzip.decompress(self._data[5:end]) if self._data[0] else bytes(self._data[5:end])
         del self._data[:end]
-        response = self._method.response.FromString(data)
-        return _mask_cluster_fields(MessageToDict(response, preserving_proto_field_name=True))
+        return decode_response(self._method, data)
 
 
 class JsonCall:
@@ -120,7 +127,7 @@ class JsonCall:
 
     def __init__(self, address, method, metadata=None):
         self._connection = http.client.HTTPConnection(str(address), timeout=START_S)
-        self._connection.sock = _connect(address)
+        self._connection.sock = connect(address)
         self._path = JSON_PATHS[GRPC_PATHS[method]]
         self._headers = {f"Grpc-Metadata-{name}": value for name, value in (metadata or {}).items()}
         self._response = None

@@ -12,7 +12,7 @@ from tests.etcd.gateway import await_another_leader, post_json, reported_leader,
 class RealEtcd:
     """An etcd cluster whose members are named after their peer addresses, as in danube-raft."""
 
-    def __init__(self, server, directory, nodes):
+    def __init__(self, server, directory, nodes, flags=()):
         self._guard = Guard()
         ports = [f"127.0.0.1:{port}" for port in free_ports(2 * nodes)]
         self.addresses, peers = ports[:nodes], ports[nodes:]
@@ -34,7 +34,7 @@ class RealEtcd:
                 "unsafe-no-fsync": "true",
             }
             with (directory / f"{peer}.log").open("wb") as log:
-                command = [server, *(f"--{name}={value}" for name, value in options.items())]
+                command = [server, *(f"--{name}={value}" for name, value in options.items()), *flags]
                 self._nodes.append(subprocess.Popen(command, stdout=log, stderr=log))
             self._guard.watch(self._nodes[-1].pid)
 

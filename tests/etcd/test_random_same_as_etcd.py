@@ -1,23 +1,35 @@
-"""Random requests, and requests at the limits, get the same responses from a node as from a real etcd.
+"""Random requests, large requests and bursts get the same responses from a node as from a real etcd.
 
 `differences.py` lists tolerated differences.
 """
 
 import re
 import subprocess
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from ports import free_ports
 from real_node import START_S, RealNode, until
-from seeds import series
+from seeds import is_long_run, series
 
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd import differences
+from tests.etcd.bursts import call_all
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import reported_leader
-from tests.etcd.random_requests import BULK_PREFIX, EXTREMES, LEASES, LONGEST_KEY, RandomRequests, guarded_write
+from tests.etcd.random_requests import (
+    BULK_PREFIX,
+    BULK_RANGE,
+    EXTREMES,
+    LEASES,
+    LONGEST_KEY,
+    LargeRequests,
+    RandomRequests,
+    bulk_key,
+    guarded_write,
+)
 from tests.etcd.real_etcd import RealEtcd
 
 SEEDS = series([1], long=10)
@@ -26,7 +38,8 @@ SEED = SEEDS[0]
 REQUESTS = 500 * len(SEEDS)
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 TRANSPORTS = ("grpc", "gzip", "json")
-BULK_RANGE = {"key": BULK_PREFIX + b"/", "range_end": BULK_PREFIX + b"0"}
+REQUEST_ERROR_CODES = (3, 5, 11)
+"""INVALID_ARGUMENT, NOT_FOUND and OUT_OF_RANGE, which are no sign of overload."""
 PROGRESS_S = 0.03
 """etcd drops a progress request during a replay, so the request is repeated at this interval."""
 
@@ -81,6 +94,15 @@ def abbreviate(value):
     return re.sub(r"(.{1,4}?)\1{20,}", lambda run: f"{run[1]}…({len(run[0])})", repr(value)[:200_000])[:3_000]
 
 
+def has_changed_keys(response):
+    """Whether the response to a deletion or a transaction shows a change."""
+    return "deleted" in response or any(
+        kind == "response_put" or has_changed_keys(result)
+        for operation in response.get("responses", ())
+        for kind, result in operation.items()
+    )
+
+
 class ServerPair:
     """A node and an etcd that get the same requests."""
 
@@ -95,13 +117,41 @@ class ServerPair:
         if differences.is_rejected_only_by_port(method, request, ours):
             return ours
         theirs = normalized_outcome(self.addresses[1], method, differences.adapt_for_etcd(request), transport)
+        self._compare(method, request, transport, ours, theirs)
+        return ours
+
+    def _compare(self, method, request, transport, ours, theirs):
         if ours != theirs and not differences.is_tolerated(method, request, ours, theirs):
             pytest.fail(
                 f"seed {SEED}, request {self.sent}: {method} over {transport}\n"
                 f"{abbreviate(request)}\nnode: {abbreviate(ours)}\netcd: {abbreviate(theirs)}",
                 pytrace=False,
             )
-        return ours
+
+    def assert_same_in_some_order(self, requests):
+        """Send all requests to the node at once, and then to etcd one by one, in the order of the node's revisions.
+
+        A failed request has no revision, and has changed nothing.
+        """
+        self.sent += len(requests)
+        outcomes = []
+        for (method, request), ours in zip(requests, call_all(self.addresses[0], requests), strict=True):
+            if "code" in ours:
+                assert ours["code"] in REQUEST_ERROR_CODES, ours
+            else:
+                is_read = not (method == "KV/Put" or has_changed_keys(ours))
+                outcomes.append(((int(ours["header"]["revision"]), is_read), method, request, ours))
+        outcomes.sort(key=lambda outcome: outcome[0])
+        replay = [(method, differences.adapt_for_etcd(request)) for _, method, request, _ in outcomes]
+        for (_, method, request, ours), theirs in zip(outcomes, call_all(self.addresses[1], replay, 1), strict=True):
+            self._compare(method, request, "a burst", ours, theirs)
+
+    def assert_burst_succeeds(self, requests):
+        """Send all requests to each server at once. Their order must affect nothing but the revisions."""
+        self.sent += len(requests)
+        ours, theirs = (Counter(map(str, call_all(address, requests))) for address in self.addresses)
+        assert not [response for response in ours if "'code'" in response]
+        assert ours == theirs
 
     def assert_succeeds(self, method, request, transport="grpc"):
         """Compare the responses to a request that must succeed."""
@@ -116,25 +166,33 @@ class ServerPair:
 
     def fill(self, prefix, count):
         for first in range(0, count, 128):
-            keys = [b"%b/%04d" % (prefix, item) for item in range(first, min(first + 128, count))]
+            keys = [bulk_key(item, prefix) for item in range(first, min(first + 128, count))]
             self.assert_succeeds(
                 "KV/Txn", {"success": [{"request_put": {"key": key, "value": key[-2:]}} for key in keys]}
             )
 
 
 @contextmanager
-def new_node(directory):
+def new_node(directory, **settings):
     (port,) = free_ports(1)
     address = f"127.0.0.1:{port}"
-    with RealNode(directory, etcd_listen=address):
+    with RealNode(directory, etcd_listen=address, **settings):
         until(lambda: reported_leader(address), "the port", START_S)
         yield address
 
 
+@contextmanager
+def new_pair(server, directory, flags=(), **settings):
+    with RealEtcd(server, directory, 1, flags) as etcd, new_node(directory / "node", **settings) as address:
+        pair = ServerPair(address, etcd.addresses[0])
+        yield pair
+        print(f"compared {pair.sent} requests")
+
+
 @pytest.fixture
 def pair(find_executable, tmp_path):
-    with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
-        yield ServerPair(address, etcd.addresses[0])
+    with new_pair(find_executable("bin/server"), tmp_path) as pair:
+        yield pair
 
 
 def test_random_requests_on_small_store_match_etcd(pair):
@@ -147,6 +205,49 @@ def test_random_requests_on_large_store_match_etcd(pair):
     requests = RandomRequests(SEED + 1)
     requests.keeps_bulk_keys = True
     pair.run(requests, REQUESTS // 5)
+
+
+@pytest.mark.parametrize(
+    ("max_txn_ops", "max_request_bytes", "key_count", "request_count"),
+    [
+        (300, 2_200_000, 300, 40),
+        pytest.param(128, 3 << 19, 12_000, 100, marks=pytest.mark.nightly),
+        pytest.param(12_000, 10 << 20, 12_000, 50, marks=pytest.mark.nightly),
+        pytest.param(100_000, 32 << 20, 1_000, 20, marks=pytest.mark.nightly),
+    ],
+)
+def test_large_requests_and_bursts_match_etcd(
+    find_executable, tmp_path, max_txn_ops, max_request_bytes, key_count, request_count
+):
+    flags = [f"--max-txn-ops={max_txn_ops}", f"--max-request-bytes={max_request_bytes}"]
+    settings = {"max_txn_ops": max_txn_ops, "max_request_bytes": max_request_bytes}
+    settings |= {"history_max_events": 0, "history_max_bytes": 1 << 30, "page_max_records": min(key_count // 4, 5_000)}
+    with new_pair(find_executable("bin/server"), tmp_path, flags, **settings) as pair:
+        pair.fill(BULK_PREFIX, key_count)
+        requests = LargeRequests(SEED, key_count, max_txn_ops, max_request_bytes)
+        for _ in range(max(1, len(SEEDS) // 5)):
+            requests.revision = int(pair.assert_succeeds("KV/Range", {"key": b"a"})["header"]["revision"])
+            pair.assert_same_in_some_order([requests.concurrent() for _ in range(3 * request_count)])
+            pair.run(requests, request_count)
+            pair.assert_succeeds("KV/Range", BULK_RANGE)
+            pair.assert_succeeds("KV/Compact", {"revision": requests.revision})
+
+
+def test_bursts_beyond_the_queues_of_the_node_match_etcd(find_executable, tmp_path):
+    """etcd itself rejects writes once it has 5,000 to apply."""
+    small_queues = {"waiting_max_commands": 100, "waiting_max_bytes": 1 << 20}
+    count, large_bytes, settings = (4_000, 1 << 20, {}) if is_long_run() else (200, 10_000, small_queues)
+    with new_pair(find_executable("bin/server"), tmp_path, **settings) as pair:
+        keys = [bulk_key(number) for number in range(count)]
+        pair.assert_burst_succeeds([("KV/Put", {"key": key, "value": b"small"}) for key in keys])
+        pair.assert_burst_succeeds([("KV/Range", BULK_RANGE | {"count_only": True})] * 2 * count)
+        pair.assert_burst_succeeds([("KV/Put", {"key": key, "value": bytes(large_bytes)}) for key in keys[:100]])
+        delete = {"request_delete_range": {"key": b"absent", "range_end": b"absent0"}}
+        pair.assert_burst_succeeds([("KV/Txn", {"success": [delete, {"request_put": {"key": key}}]}) for key in keys])
+        leases = range(1, count + 1)
+        pair.assert_burst_succeeds([("Lease/LeaseGrant", {"ID": lease, "TTL": 1_000}) for lease in leases])
+        pair.assert_burst_succeeds([("Lease/LeaseRevoke", {"ID": lease}) for lease in leases])
+        pair.assert_burst_succeeds([("KV/DeleteRange", {"key": key}) for key in keys])
 
 
 def test_random_kubernetes_writes_match_etcd(pair):
