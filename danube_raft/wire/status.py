@@ -202,6 +202,10 @@ class KvStatus(_SharedStatus, total=False):
     """Whether this node, as leader, has compacted history that a retention still covers, due to `history_max_bytes`."""
     history_max_bytes: int
     """This node's limit on the size of the history, in bytes. `restore` uses it to predict whether it can be undone."""
+    max_request_bytes: int
+    """The size of the largest request that this node accepts. A client checks it before it exceeds the default."""
+    max_txn_ops: int
+    """The number of conditions, and of steps per branch, that this node accepts in a transaction."""
     compaction_revision: int
     """The revision up to which the history has been compacted."""
     state_bytes: int

@@ -12,6 +12,7 @@ so they behave identically.
   rejection settles only its own attempt.
 - A write with an unsettled attempt never fails as Rejected, unless the rejection applies to every attempt. At the
   deadline, it fails as Uncertain.
+- A request above the default limits goes only to a node that has just reported higher limits (`large_request.py`).
 - A request belongs to one cluster, and is never retried in another cluster (`cluster.py`).
 """
 
@@ -22,14 +23,17 @@ from typing import NamedTuple, cast
 from danube_raft import errors
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
 from danube_raft.client.core.session import ClientSession
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits
+from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.transactions import TXN, longest_list_length, parse_nested_txn
 
 TIMEOUT_MS = 5_000
 """Default timeout of a request."""
@@ -112,6 +116,7 @@ class Call:
         "_endpoints",
         "_has_side_effects",
         "_has_started",
+        "_large_request",
         "_last_error",
         "_last_progress_at",
         "_leader_endpoint_index",
@@ -159,10 +164,10 @@ class Call:
         self.wait_until = now
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
-        self._session = session
-        self._endpoints = endpoints
+        self._session, self._endpoints = session, endpoints
         self._op = op
         self._args = args
+        self._large_request: LargeRequest | None = None
         self._consistency = consistency
         self._claim = claim
         self._serial = session.begin_write(claim) if self.is_write else None
@@ -237,18 +242,28 @@ class Call:
         self._endpoint_index = endpoint_index
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
-        return Attempt(
-            self._endpoints.addresses[endpoint_index],
-            self._encode_request(now),
-            connect_deadline,
-            self._current_request_id,
-        )
+        body = self._encode_request(now)
+        if (large_request := self._large_request) is not None:
+            if endpoint_index != large_request.admitting_endpoint_index:
+                large_request.query_ids.append(self._current_request_id)
+                body = wire.pack_operation(StatusOp(), self._current_request_id)
+            large_request.admitting_endpoint_index = None
+        return Attempt(self._endpoints.addresses[endpoint_index], body, connect_deadline, self._current_request_id)
 
     def on_sent(self, now: float) -> None:
         """Record that the last `Attempt` was sent."""
         self._endpoint_by_request_id[self._current_request_id] = self._endpoint_index
-        self._unsettled_request_ids += (self._current_request_id,)
-        self.wait_until = min(max(now, self._lock_wait_deadline) + self._attempt_timeout_ms, self._deadline)
+        timeout_ms: float = self._attempt_timeout_ms
+        if self._large_request is None:
+            self._unsettled_request_ids += (self._current_request_id,)
+        elif self._current_request_id not in self._large_request.query_ids:
+            self._unsettled_request_ids += (self._current_request_id,)
+            timeout_ms = self._large_attempt_timeout_ms(now)
+        self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
+
+    def _large_attempt_timeout_ms(self, now: float) -> float:
+        """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
+        return max(self._attempt_timeout_ms, min(self._deadline - now, limits.MAX_REQUEST_DURATION_MS) / 2)
 
     def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
@@ -297,6 +312,10 @@ class Call:
             return
         self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
         if reply[wire.REPLY_STATUS] == wire.STATUS_OK:
+            if self._large_request is not None and request_id in self._large_request.query_ids:
+                if request_id == self._current_request_id:
+                    self._on_node_limits(self._large_request, reply, now)
+                return
             self._check_cluster_id(reply[wire.REPLY_CLUSTER_ID])
             self.cluster_id = reply[wire.REPLY_CLUSTER_ID]
             self.result = reply[wire.REPLY_RESULT :]
@@ -317,6 +336,15 @@ class Call:
             # The next attempt of a `lock` reports the newest revision that the client has seen.
             self._session.observe(reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         self._on_error_reply(request_id, decode_error(reply), now)
+
+    def _on_node_limits(self, large_request: LargeRequest, reply: wire.WireReply, now: float) -> None:
+        """Send a large request to the node that has reported its limits, or reject the attempt on the node's behalf."""
+        error = large_request.find_exceeded_limit(StatusOp.read_result(reply[wire.REPLY_RESULT :]).status)
+        if error is None:
+            large_request.admitting_endpoint_index = self._endpoint_index
+            self._schedule_retry(now, 0)
+        else:
+            self._on_error_reply(self._current_request_id, error, now)
 
     def _check_cluster_id(self, cluster_id: int) -> None:
         """Raise an error if the client has switched from the given cluster to another."""
@@ -348,8 +376,10 @@ class Call:
             remaining_ms = min(
                 remaining_ms - min(DEADLINE_SAFETY_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
             )
-        else:
+        elif self._large_request is None:
             remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
+        else:
+            remaining_ms = min(remaining_ms, self._large_attempt_timeout_ms(now) + lock_wait_ms)
         if self._op == "delete_prefix":
             remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_INTERVAL_MS)
         session_token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
@@ -367,12 +397,14 @@ class Call:
             session_token,
         )
         body = codec.pack((*header, *session_fields, *args))
-        if len(body) > limits.DEFAULT_MAX_REQUEST_BYTES:
+        if self._large_request is None:
+            txn_op_count = longest_list_length(parse_nested_txn((TXN, *args))) if self._op in ("txn", "read_txn") else 0
+            if len(body) > limits.DEFAULT_MAX_REQUEST_BYTES or txn_op_count > limits.DEFAULT_MAX_TXN_STEPS:
+                self._large_request = LargeRequest(len(body), txn_op_count)
+        if len(body) > limits.MAX_REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.classify_local_error(
-                errors.RequestTooLarge(
-                    f"the request is too large: {len(body)} bytes, limit {limits.DEFAULT_MAX_REQUEST_BYTES}"
-                )
+                errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.MAX_REQUEST_BYTES}")
             )
         return body
 
@@ -389,7 +421,7 @@ class Call:
             self._backoff_ms = BACKOFF_MIN_MS
             # Wait for the next progress report instead of also sending the request to another node.
             self._attempt_timeout_ms = DELETE_PROGRESS_INTERVAL_MS + ATTEMPT_TIMEOUT_MS
-        if self.is_write and self._unsettled_request_ids and isinstance(error, _DETERMINISTIC_ERRORS):
+        if self.is_write and isinstance(error, _DETERMINISTIC_ERRORS) and not self._is_node_specific_error(error):
             self._unsettled_request_ids = ()
         if request_id != self._current_request_id:
             return
@@ -436,6 +468,8 @@ class Call:
 
     def _is_node_specific_error(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
+        if self._large_request is not None and isinstance(error, LIMIT_ERRORS):
+            return True
         # A revision that this node has not applied yet may exist on other nodes.
         return isinstance(error, NODE_SPECIFIC_ERRORS) or (
             isinstance(error, errors.FutureRevision) and not self._has_side_effects

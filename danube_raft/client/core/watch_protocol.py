@@ -32,6 +32,9 @@ FAST_PROGRESS_POLL_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
 PROBE_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
+MAX_TRANSFER_TIMEOUT_MS = 60_000
+"""A large event can take longer than that to arrive, and a new subscription would start its transfer again. So the
+timeout doubles up to this limit whenever it passes although the node has announced more revisions."""
 RESUME_BACKOFF_MIN_MS = 20
 MAX_RESUME_BACKOFF_MS = 1_000
 """Bounds of the exponential backoff before the watch tries the next endpoint."""
@@ -154,6 +157,9 @@ class WatchProtocol:
         self._unacked_consumed_bytes = 0
         self._next_probe_at = self._last_probe_at = now
         self._reply_deadline = now
+        self._transfer_timeout_ms = PROBE_TIMEOUT_MS
+        self._is_awaiting_events = False
+        """Whether the last frame of this subscription was a mark below the node's revision."""
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
 
     # ---------------------------------------------------------------- out
@@ -196,7 +202,9 @@ class WatchProtocol:
         `auth_failure` is the reason for an authentication failure. The watch fails if authentication fails on all
         endpoints.
         """
-        self.connected = self.has_node_replied = False
+        if self._is_awaiting_events and self.has_timed_out(now):
+            self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
+        self.connected = self.has_node_replied = self._is_awaiting_events = False
         self._disconnect_count += 1
         self._auth_failure_count += bool(auth_failure)
         if auth_failure and self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count:
@@ -212,11 +220,15 @@ class WatchProtocol:
 
     def next_timer_at(self) -> float:
         """The time at which `due_requests` or `has_timed_out` may change."""
-        return min(self._next_probe_at, self._reply_deadline)
+        return min(self._next_probe_at, self._reply_deadline + self._extra_reply_time_ms)
+
+    @property
+    def _extra_reply_time_ms(self) -> int:
+        return self._transfer_timeout_ms - PROBE_TIMEOUT_MS if self._is_awaiting_events else 0
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the node has not replied in time."""
-        return now >= self._reply_deadline
+        return now >= self._reply_deadline + self._extra_reply_time_ms
 
     # ---------------------------------------------------------------- in
 
@@ -243,7 +255,9 @@ class WatchProtocol:
             return size_bytes
         self._cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
+        self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
         if isinstance(frame, wire.EventsFrame):
+            self._transfer_timeout_ms = PROBE_TIMEOUT_MS
             self._on_events(frame, size_bytes)
             return 0
         if self._partial_revision <= frame.revision:

@@ -135,6 +135,8 @@ class Housekeeping(Service):
             "history_retention_ms": config.history_retention_ms,
             "history_retention_revisions": config.history_retention_revisions,
             "history_cut_short": self._retention.is_cut_short,
+            "max_request_bytes": config.native_max_request_bytes,
+            "max_txn_ops": config.native_max_txn_ops,
         }
 
     def _on_compact_request(self, request: ClientRequest, now: int) -> None:
@@ -154,6 +156,8 @@ class Housekeeping(Service):
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
             revision = revision or self._find_revision_that_frees_memory(now)
             if revision is None:
+                if now < self._retention.grace_ends_at:
+                    self.wake(self._retention.grace_ends_at)
                 return
             pacer.record_proposal(now)
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)

@@ -7,6 +7,8 @@ promise history: `history_retention_ms` and `history_retention_revisions`. A ret
   which the node logs and reports until the retentions cover no compacted revision.
 - Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
   checks is therefore not overtaken, however small the retention.
+- Watches need seconds to deliver a large revision, which may exceed a limit by itself. The limits therefore wait for
+  `LARGE_REVISION_GRACE_MS` before they compact it. Deletes do not count, because compacting them frees the space.
 - The oldest retained revision keeps its events, because etcd's clients can read and watch it.
 
 Age is measured without a wall clock and without comparing two nodes' clocks. At each check, every node samples its own
@@ -19,16 +21,22 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
-from danube_raft.kv.history import History
+from danube_raft.kv.history import History, total_state_bytes
 from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
+from danube_raft.wire.records import MOD_REVISION, VALUE
 
 MIN_CHECKS_PER_RETENTION = 10
 """As in etcd's periodic mode."""
 MAX_SAMPLES = 1_000
 CATCH_UP_POLL_MS = 1_000
+LARGE_REVISION_BYTES = 8 << 20
+"""A revision is large if its puts add this much to the history."""
+LARGE_REVISION_GRACE_MS = 15_000
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -53,6 +61,14 @@ def check_interval_ms(config: Config) -> int:
     return max(min(interval_ms, age_ms // MIN_CHECKS_PER_RETENTION), age_ms // MAX_SAMPLES) if age_ms else interval_ms
 
 
+def _has_large_revision(history: History, last_revision: int) -> bool:
+    """Whether a retained revision up to `last_revision` is large."""
+    puts = [event for event in history.events[: history.event_position(last_revision + 1)] if event[VALUE] is not None]
+    return total_state_bytes(puts) >= LARGE_REVISION_BYTES and any(
+        total_state_bytes(list(events)) >= LARGE_REVISION_BYTES for _, events in groupby(puts, itemgetter(MOD_REVISION))
+    )
+
+
 class HistoryRetention:
     """One node's view of which revisions may be compacted. Create a new one when the state is replaced."""
 
@@ -68,6 +84,9 @@ class HistoryRetention:
         """At the last check, no retention covered this revision or an earlier one."""
         self._cut_revision = 0
         """While the history is cut short, the last compaction that a limit has forced; otherwise 0."""
+        self.grace_ends_at = 0
+        self._grace_revision = 0
+        """From `grace_ends_at` on, watches have had the time to deliver every revision up to this one."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -97,6 +116,7 @@ class HistoryRetention:
         if revision is not None:
             return revision
         revision = history.next_compaction_revision(self._max_events, self._config.history_max_bytes)
+        revision = revision and self._wait_for_watches(history, revision, now)
         self._age_samples(now)
         if revision is not None and self._is_certainly_covered(revision, history.revision):
             if not self.is_cut_short:
@@ -107,6 +127,17 @@ class HistoryRetention:
                 )
             self._cut_revision = revision
         return revision
+
+    def _wait_for_watches(self, history: History, revision: int, now: int) -> int | None:
+        """Return how far to compact now, if the limits demand `revision`."""
+        if now < self.grace_ends_at:
+            return None
+        if history.compaction_revision < self._grace_revision:
+            return min(revision, self._grace_revision)
+        if not _has_large_revision(history, revision):
+            return revision
+        self.grace_ends_at, self._grace_revision = now + LARGE_REVISION_GRACE_MS, history.revision
+        return None
 
     def _age_samples(self, now: int) -> None:
         samples = self._young_samples

@@ -46,6 +46,8 @@ NON_ADMIN_STATUS_FIELDS: Final = (
     "history_max_bytes",
     "history_retention_ms",
     "history_retention_revisions",
+    "max_request_bytes",
+    "max_txn_ops",
     "commit_index",
     "applied_index",
     "version",
@@ -54,8 +56,8 @@ NON_ADMIN_STATUS_FIELDS: Final = (
     "auth_enabled",
     "auth_revision",
 )
-"""The `status` fields that non-admin users receive: enough to find the leader, to see how far this node lags, and to
-plan a restore."""
+"""The `status` fields that non-admin users receive: enough to find the leader, to see how far this node lags, to size
+requests, and to plan a restore."""
 
 
 class StatusService(Service):

@@ -10,6 +10,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import (
     DEFAULT_MAX_REQUEST_BYTES,
+    MAX_REQUEST_BYTES,
     MAX_REQUEST_DURATION_MS,
     SESSION_SERIAL_WINDOW,
     WRITE_RETRY_WINDOW_MS,
@@ -44,6 +45,12 @@ class CallDriver:
         """Deliver a reply to a request."""
         fields = (wire.VERSION, request[wire.REQUEST_ID], status, cluster, 1, 1, revision, *result)
         self.call.receive(fields, self.now)
+
+    def report_limits(self, **status):
+        """Reply to the query that is due. A node of an earlier release reports no limits."""
+        query = self.send()
+        assert query[wire.OP] == "status"
+        self.reply(query, 0, status)
 
     def reject(self, request, error):
         """Deliver an error reply to a request."""
@@ -550,14 +557,59 @@ def test_invalid_request_is_rejected_without_using_serial(op, args, error_class)
     assert session.begin_write() == 1
 
 
+LARGE_PUT = "put", "/k", bytes(DEFAULT_MAX_REQUEST_BYTES)
+MANY_STEPS = (("get", "/k"),) * 129
+
+
+@pytest.mark.parametrize(
+    ("request_fields", "error_class", "message"),
+    [
+        (LARGE_PUT, errors.RequestTooLarge, "max_request_bytes is 1572864"),
+        (("read_txn", (), MANY_STEPS), errors.TooManyOperations, "max_txn_ops is 128"),
+        (("txn", (), (("txn", (), (), MANY_STEPS),)), errors.TooManyOperations, "max_txn_ops is 128"),
+    ],
+)
+def test_large_request_is_not_sent_to_nodes_with_default_limits(request_fields, error_class, message):
+    driver = CallDriver(*request_fields, addresses="a:1,b:2")
+    driver.report_limits()
+    with pytest.raises(error_class, match=message):
+        driver.report_limits()
+    assert driver.now == 0
+
+
+def test_large_request_finds_the_node_with_raised_limits():
+    driver = CallDriver(*LARGE_PUT)
+    driver.report_limits()
+    driver.report_limits(max_request_bytes=MAX_REQUEST_BYTES)
+    put = driver.send()
+    assert (put[wire.OP], [endpoint for endpoint, _ in driver.attempts]) == ("put", ["a:1", "b:2", "b:2"])
+    assert driver.call.wait_until == TIMEOUT_MS / 2
+    driver.reply(put, 0, 7)
+    assert (driver.call.result, driver.call.has_unanswered_attempt) == ((7,), False)
+
+
+def test_unanswered_limit_queries_do_not_make_a_write_uncertain():
+    assert isinstance(CallDriver(*LARGE_PUT).run_until_error(), errors.Timeout)
+
+
+def test_lower_limit_of_another_node_leaves_large_write_uncertain():
+    driver = CallDriver(*LARGE_PUT, addresses="a:1,b:2")
+    driver.report_limits(max_request_bytes=MAX_REQUEST_BYTES)
+    driver.send()
+    driver.wait()
+    driver.report_limits()
+    assert isinstance(driver.run_until_error(), errors.Uncertain)
+
+
 def test_oversized_request_is_rejected_before_sending():
-    driver = CallDriver("put", "/k", b"v" * DEFAULT_MAX_REQUEST_BYTES)
+    driver = CallDriver("put", "/k", bytes(MAX_REQUEST_BYTES))
     with pytest.raises(errors.RequestTooLarge):
         driver.call.next_attempt(0.0)
 
 
-def test_oversized_retry_leaves_write_uncertain():
+def test_oversized_retry_leaves_write_uncertain(monkeypatch):
     """The request ID of the retry needs one more byte. The first attempt may have been applied."""
+    monkeypatch.setattr("danube_raft.wire.limits.MAX_REQUEST_BYTES", DEFAULT_MAX_REQUEST_BYTES)
     session = ClientSession(client_id=5)
     while session.next_request_id() < 125:
         pass

@@ -61,6 +61,25 @@ class WatchDriver:
         return revisions
 
 
+def test_timeout_grows_until_an_announced_event_arrives():
+    driver = WatchDriver()
+
+    def time_out_after_mark(revision):
+        """Returns how long the probe after the mark was unanswered."""
+        driver.frame(wire.FRAME_PROGRESS, revision)
+        probe_at = driver.now + PROBE_INTERVAL_MS
+        while not driver.protocol.has_timed_out(driver.now):
+            driver.protocol.due_requests(driver.now)
+            driver.now = driver.protocol.next_timer_at()
+        driver.protocol.on_disconnect(driver.now)
+        driver.subscribe()
+        return driver.now - probe_at
+
+    assert [time_out_after_mark(4) for _ in range(3)] == [3_000, 6_000, 12_000]
+    driver.events(put_event("/a/0", b"0", 5), last=5)
+    assert [time_out_after_mark(revision) for revision in (5, 99, 99)] == [3_000, 3_000, 3_000]
+
+
 def test_revision_split_across_frames_is_delivered_whole():
     driver = WatchDriver()
     driver.events(put_event("/a/0", b"0", 5), put_event("/a/1", b"1", 6), last=6, more=True)

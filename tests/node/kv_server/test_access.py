@@ -358,6 +358,7 @@ def test_whoami_and_status_show_only_permitted_fields(node):
         node.receive_from_consensus(local.StatusReply(consensus_request.id, consensus_status))
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
+        "max_request_bytes", "max_txn_ops",
         "version", "feature_level", "alarms", "auth_enabled", "auth_revision", "compaction_revision",
         "history_max_events", "history_max_bytes", "history_retention_ms", "history_retention_revisions",
     }  # fmt: skip
