@@ -15,6 +15,8 @@ Events are never skipped silently.
   credit, the store reaches a cursor, or the history is compacted.
 - A watch gets a frame if its credit is positive. The frame's size is subtracted even if the credit becomes negative, so
   an event that is larger than the whole credit is still delivered.
+- Credit cannot bound the memory for such *large events*, because every watch gets a copy. So watches take turns: only
+  `MAX_LARGE_EVENT_BYTES_IN_FLIGHT` are sent until watches return their credit, or until `expire_large_events`.
 - One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
   the budget become unsynced, and the next call continues with them.
 - Watches are local to a node and are not replicated. Nothing here modifies the history.
@@ -36,6 +38,7 @@ from danube_raft.kv.events import (
     WireEvent,
     compacted_error,
     count_events_fitting_frame,
+    event_bytes,
     event_revision,
     pack_frame,
     scan,
@@ -50,6 +53,9 @@ MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
 MIN_WORK_UNITS_PER_CURSOR = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
+LARGE_EVENT_BYTES = 4 << 20
+"""An event is large above this size, which no event reaches under the default request limit."""
+MAX_LARGE_EVENT_BYTES_IN_FLIGHT = 64 << 20
 
 Cursor: TypeAlias = tuple[int, int]
 _CURSOR_NEXT_REVISION: Final = 0
@@ -113,6 +119,8 @@ class Watches:
         """The watches that were unsynced and have advanced in the last call of `collect`."""
         self._byte_budget = 0
         """Bytes that this call of `collect` may still send."""
+        self.large_event_bytes_in_flight: dict[Hashable, int] = {}
+        """By watch: the size of the large event for which it has not returned the credit yet."""
         history.before_compaction = self._distribute_before_compaction
 
     def __len__(self) -> int:
@@ -170,6 +178,7 @@ class Watches:
         watch = self._watches.pop(key, None)
         if watch is None:
             return False
+        self._end_large_event_turn(key)
         group = watch.group
         self._remove_from_group(key, watch)
         if not group.synced_watches and not group.unsynced_by_cursor:
@@ -186,8 +195,19 @@ class Watches:
         watch = self._watches.get(key)
         if watch is not None:
             watch.credit = min(watch.credit + added_bytes, max_bytes)
+            if watch.credit > 0:
+                self._end_large_event_turn(key)
             if watch.cursor is not None:
                 self._catch_up_queue[watch.group] = None
+
+    def expire_large_events(self) -> None:
+        """Stop waiting for the credit of large events, so that a client that does not read cannot block the others."""
+        for key in list(self.large_event_bytes_in_flight):
+            self._end_large_event_turn(key)
+
+    def _end_large_event_turn(self, key: Hashable) -> None:
+        if self.large_event_bytes_in_flight.pop(key, 0):
+            self._stalled_until_revision = 0
 
     def progress_revision(self, key: Hashable) -> int | None:
         """Return the revision up to which all of a watch's events have been sent, or None if the key is unknown."""
@@ -311,7 +331,7 @@ class Watches:
         event_count, has_more = count_events_fitting_frame(events, max_bytes)
         receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
-            receivers = self._send_frame(receivers, pack_frame(events[:event_count], has_more), output)
+            receivers = self._send_frame(receivers, events[:event_count], has_more, output)
         if len(receivers) < len(group.synced_watches):
             receiver_set = set(receivers)
             skipped_watch_keys = [key for key in group.synced_watches if key not in receiver_set]
@@ -319,10 +339,21 @@ class Watches:
         if event_count < len(events):
             self._move_to_cursor(receivers, self._cursor_at(events[event_count]))
 
-    def _send_frame(self, keys: list[Hashable], frame: bytes, output: WatchOutput) -> list[Hashable]:
-        """Send a frame to as many of these watches as the byte budget allows (at least one), and return them."""
+    def _send_frame(
+        self, keys: list[Hashable], events: list[WireEvent], has_more: bool, output: WatchOutput
+    ) -> list[Hashable]:
+        """Send a frame to as many of these watches as the byte budget allows, and return them.
+
+        That is at least one watch, unless the frame starts with a large event that must wait for its turn.
+        """
+        is_large = event_bytes(events[0]) > LARGE_EVENT_BYTES
+        if is_large and sum(self.large_event_bytes_in_flight.values()) >= MAX_LARGE_EVENT_BYTES_IN_FLIGHT:
+            return []
+        frame = pack_frame(events, has_more)
         size = len(frame)
         keys = keys[: max(1, self._byte_budget // size)]
+        if is_large:
+            self.large_event_bytes_in_flight.update(dict.fromkeys(keys, size))
         self._byte_budget -= size * len(keys)
         output.frames.append((tuple(keys), frame))
         for key in keys:
@@ -396,7 +427,9 @@ class Watches:
         )
         work_units = max(work_units, MIN_WORK_UNITS_PER_CURSOR)
         if events:
-            receivers = self._send_frame(advancing_watch_keys, pack_frame(events, has_more), output)
+            receivers = self._send_frame(advancing_watch_keys, events, has_more, output)
+            if not receivers:
+                return work_units, False
             has_skipped_watches = len(receivers) < len(advancing_watch_keys)
             advancing_watch_keys = receivers
         else:

@@ -8,6 +8,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
 from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
 from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
+from danube_raft.wire.client import REPLY_RESULT
 from tests.etcd.test_client_isolation import error_reply, set_window
 from tests.etcd.test_port import FakeLink, FakeNodeCall, call_with_watches, record, reply
 
@@ -194,13 +195,26 @@ async def test_watch_catch_up_reports_current_revision_only_in_last_event_batch(
 
 
 async def test_watch_fragments_fit_size_limit_and_last_lacks_fragment_flag(monkeypatch):
-    monkeypatch.setattr(range_watch, "MAX_FRAGMENT_BYTES", 1_000)
+    monkeypatch.setattr(range_watch, "FRAGMENT_OVERHEAD_BYTES", 300)
+    monkeypatch.setattr(FakeLink, "config", Config(max_request_bytes=700))
     call = call_with_watches(fragment=True)
     for size in (400, 400, 400, 2_000):
         call.link.watch_callbacks[0](events_frame(6, has_more=True, value=bytes(size)))
     call.link.watch_callbacks[0](events_frame(6))
     actual = [(len(response.events), response.fragment) for response in call.take_responses()]
     assert actual == [(2, True), (1, True), (1, True), (1, False)]
+
+
+async def test_watches_share_only_equal_events_of_an_incomplete_revision():
+    call = call_with_watches(3)
+    values = [b"other", bytes(1_000), bytes(1_000)]
+    for on_frame, value in zip(call.link.watch_callbacks, values, strict=True):
+        on_frame(events_frame(6, has_more=True, value=value))
+    first_events = events_frame(6, value=bytes(1_000))[REPLY_RESULT + 1]
+    assert encoding.share_events(first_events)[0][1][1] is values[1]
+    for on_frame in call.link.watch_callbacks:
+        on_frame(events_frame(6, key="b"))
+    assert [response.events[0].kv.value for response in call.take_responses()] == values
 
 
 async def test_number_of_concurrent_watch_creations_is_limited(monkeypatch):

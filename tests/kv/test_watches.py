@@ -41,6 +41,32 @@ def test_watch_gets_only_its_prefix_in_order(store):
     assert store.watches.progress_revision("w") == 5
 
 
+def test_watches_take_turns_for_a_large_event(store, monkeypatch):
+    monkeypatch.setattr(kv_watches, "LARGE_EVENT_BYTES", 1_000)
+    monkeypatch.setattr(kv_watches, "MAX_LARGE_EVENT_BYTES_IN_FLIGHT", 3_000)
+    watches = store.watches
+
+    def collect_receivers():
+        outputs = [watches.collect(100, max_bytes=100) for _ in range(8)]
+        assert not outputs[-1].has_more
+        return [key for output in outputs for keys, _ in output.frames for key in keys]
+
+    for key in "abcdef":
+        watches.add(key, "/large", credit=100)
+    watches.add("small", "/small", credit=100)
+    store.execute("put", "/large", bytes(2_000))
+    assert collect_receivers() == ["a", "b"]
+    store.execute("put", "/small", b"")
+    watches.add_credit("a", 0, CREDIT)
+    assert collect_receivers() == ["small"]
+    watches.add_credit("a", 2_100, CREDIT)
+    assert collect_receivers() == ["c"]
+    watches.remove("b")
+    assert collect_receivers() == ["d"]
+    watches.expire_large_events()
+    assert collect_receivers() == ["e", "f"]
+
+
 def test_delete_event_has_tombstone_and_previous_record(store):
     store.execute("put", "/a", b"x")
     store.watch("w", "/a", prev=True)

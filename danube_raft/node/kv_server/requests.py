@@ -124,7 +124,8 @@ class BodySplitter:
 
 
 BODY_FLUSH_THRESHOLD_BYTES = 1 << 20
-"""A body is closed when it reaches this size, so it exceeds the size by at most its last response."""
+"""A body exceeds this size only if it has a single response. Rust clients up to 0.4.0 accept frames of 64 MiB, which an
+event with two values of the largest size almost fills."""
 
 _FRAME_REPLY_HEADER = bytes([0x90 | (REPLY_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""
@@ -218,12 +219,12 @@ class Replies:
             body_parts: list[bytes] = []
             size = 0
             for reply in replies:
-                body_parts.append(reply)
-                size += len(reply)
-                if size >= BODY_FLUSH_THRESHOLD_BYTES:
+                if size + len(reply) > BODY_FLUSH_THRESHOLD_BYTES and body_parts:
                     outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
                     self.sent_bytes += size
                     body_parts, size = [], 0
+                body_parts.append(reply)
+                size += len(reply)
             if body_parts:
                 self.sent_bytes += size
                 outbox.append((CLIENTS, (envelope, b"".join(body_parts))))

@@ -60,6 +60,8 @@ from danube_raft.wire.watch_operations import (
 )
 
 OVERFLOW_ERROR_RETRY_MS = 100
+LARGE_EVENT_TIMEOUT_MS = 2_000
+"""How long other watches wait for the clients that are receiving a large event."""
 NO_REVISION = -1
 """A sentinel that is never a valid revision."""
 
@@ -140,6 +142,7 @@ class WatchService(Service):
         self._has_unsent_events = False
         """Whether a watch may have events to send even though the revision has not changed."""
         self._next_progress_check_at = NEVER
+        self._expire_large_events_at = NEVER
 
     def discarding_state(self) -> None:
         self._watches.detach()
@@ -337,6 +340,7 @@ class WatchService(Service):
             if self._has_unsent_events
             else min(self._next_progress_check_at, self._pending_long_polls.deadline, self._notify_overflow_at)
         )
+        self.wake(self._expire_large_events_at)
         if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
@@ -350,10 +354,15 @@ class WatchService(Service):
             self._update_polls(now)
         if self._overflowed_watches or self._watches_notified_of_overflow:
             self._send_overflow_errors(now)
+        if now >= self._expire_large_events_at:
+            self._expire_large_events_at, self._has_unsent_events = NEVER, True
+            self._watches.expire_large_events()
         if not self._open_watches:
             return
         if has_new_revision or self._has_unsent_events:
             self._send_frames()
+            if self._watches.large_event_bytes_in_flight:
+                self._expire_large_events_at = min(self._expire_large_events_at, now + LARGE_EVENT_TIMEOUT_MS)
         if now >= self._next_progress_check_at:
             self._send_progress_and_close_idle(now)
 

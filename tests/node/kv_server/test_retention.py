@@ -12,6 +12,7 @@ from danube_raft.config import Config
 from danube_raft.config.checks import validate_config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.kv import history
+from danube_raft.node.kv_server import retention
 from danube_raft.node.kv_server.retention import MAX_SAMPLES, check_interval_ms, effective_max_events
 
 AGE_MS = 6_000
@@ -160,6 +161,18 @@ def test_byte_limit_without_a_retention_is_no_warning(caplog):
     node.advance(CHECK_MS)
     assert 20_000 - 2_500 <= node.machine.history.event_bytes <= 25_000
     assert WARNING not in caplog.text
+
+
+def test_large_revisions_outlast_the_limits_for_a_bounded_time(monkeypatch):
+    monkeypatch.setattr(retention, "LARGE_REVISION_BYTES", 10_000)
+    monkeypatch.setattr(retention, "LARGE_REVISION_GRACE_MS", 2 * CHECK_MS)
+    node = SteppedNode(replace(CONFIG, history_max_bytes=2_000))
+    for _ in range(12):
+        write(node, 1, bytes(10_000))
+        node.advance(CHECK_MS)
+        assert 1 <= len(node.machine.history.events) <= 5
+    node.advance(5 * CHECK_MS)
+    assert not node.machine.history.events
 
 
 def test_check_interval_bounds_delay_and_sample_count():

@@ -13,7 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
+from danube_raft.etcd_file.protobuf import decode_varint
 from danube_raft.kv.events import event_bytes, event_revision
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill_key_value
@@ -84,19 +86,38 @@ def encode_events(events: Sequence[WireEvent], oldest_revision: int) -> bytes:
     return bytes(response.SerializeToString())
 
 
-def split_into_fragments(events: Sequence[WireEvent], oldest_revision: int, max_bytes: int) -> list[bytes]:
-    """Split the events into parts for responses below `max_bytes`, each with at least one event.
+@_cache_last_result
+def split_into_fragments(encoded_events: bytes, max_bytes: int) -> list[bytes]:
+    """Split the result of `encode_events` into parts for responses below `max_bytes`, each with at least one event.
 
     All but the last are marked as fragments.
     """
     fragments: list[bytes] = []
-    fragment_events: list[bytes] = []
-    free_bytes = max_bytes - ENVELOPE_OVERHEAD_BYTES
-    for event in events:
-        encoded_event = encode_events((event,), oldest_revision)
-        if len(encoded_event) > free_bytes and fragment_events:
-            fragments.append(b"".join((_ENCODED_FRAGMENT_FLAG, *fragment_events)))
-            fragment_events, free_bytes = [], max_bytes - ENVELOPE_OVERHEAD_BYTES
-        fragment_events.append(encoded_event)
-        free_bytes -= len(encoded_event)
-    return [*fragments, b"".join(fragment_events)]
+    fragment_start = event_start = 0
+    while event_start < len(encoded_events):
+        # An event is a tag of one byte, a length, and that many bytes.
+        event_size, offset = decode_varint(encoded_events, event_start + 1)
+        if offset + event_size - fragment_start > max_bytes - ENVELOPE_OVERHEAD_BYTES and event_start > fragment_start:
+            fragments.append(_ENCODED_FRAGMENT_FLAG + encoded_events[fragment_start:event_start])
+            fragment_start = event_start
+        event_start = offset + event_size
+    return [*fragments, encoded_events[fragment_start:]]
+
+
+class SharedEvents(list[WireEvent]):
+    """The events of a frame. Unlike a plain list, it can be weakly referenced."""
+
+
+_shared_events: WeakValueDictionary[tuple[int, object, int, bool], SharedEvents] = WeakValueDictionary()
+
+
+def share_events(events: Sequence[WireEvent]) -> SharedEvents:
+    """Return equal events, which another watch may already hold.
+
+    A watch buffers a revision until it is complete. Otherwise each watch would hold its own copy of a large revision.
+    """
+    candidate, last_event = SharedEvents(events), events[-1]
+    key = event_revision(last_event), last_event[EVENT_RECORD][KEY], len(events), last_event[EVENT_PREVIOUS] is None
+    if _shared_events.get(key) != candidate:
+        _shared_events[key] = candidate
+    return _shared_events[key]

@@ -45,8 +45,8 @@ from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, Watc
 
 RESTART_DELAY_S = 0.2
 """Pause before a watch restarts."""
-MAX_FRAGMENT_BYTES: Final = 2 << 20
-"""A fragment with several events is smaller than this, as in etcd with its default limit for requests."""
+FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
+"""As in etcd, a fragment with several events is smaller than `max_request_bytes` plus this."""
 CREDIT_RETURN_THRESHOLD_BYTES: Final = WATCH_CREDIT_BYTES // 4
 NO_WATCH_ID: Final = -1
 FILTER_NO_PUT, FILTER_NO_DELETE = 0, 1
@@ -134,6 +134,8 @@ class RangeWatch:
         """Frames that wait for `created`. The credit limits them."""
         self._unsent_events: list[WireEvent] = []
         """Events that have arrived and were not sent yet."""
+        self._shared_frames: list[encoding.SharedEvents] = []
+        """The frames of an incomplete revision, which other watches can share while a watch refers to them."""
         self._pending_window_update_bytes = 0
         """Credit that has not been returned to the node yet."""
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -290,7 +292,12 @@ class RangeWatch:
         # the mark.
         if self._is_replaying:
             self._send_events(self._next_revision - 1)
-        self._unsent_events += frame.events
+        if frame.has_more:
+            self._shared_frames.append(encoding.share_events(frame.events))
+            self._unsent_events += self._shared_frames[-1]
+        else:
+            self._shared_frames.clear()
+            self._unsent_events += frame.events
         self._next_revision = frame.revision if frame.has_more else frame.revision + 1
         if not self._is_replaying:
             self._send_events(self._next_revision - 1)
@@ -317,20 +324,15 @@ class RangeWatch:
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
         encoded_events = encoding.encode_events(events, oldest_revision)
-        needs_fragments = (
-            self._allows_fragments and len(encoded_events) > MAX_FRAGMENT_BYTES - encoding.ENVELOPE_OVERHEAD_BYTES
-        )
-        for part in (
-            encoding.split_into_fragments(events, oldest_revision, MAX_FRAGMENT_BYTES)
-            if needs_fragments
-            else (encoded_events,)
-        ):
+        max_bytes = self.link.config.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
+        needs_fragments = self._allows_fragments and len(encoded_events) > max_bytes - encoding.ENVELOPE_OVERHEAD_BYTES
+        for part in encoding.split_into_fragments(encoded_events, max_bytes) if needs_fragments else (encoded_events,):
             self._stream.write(revision, self.encoded_id, part)
 
     def _cancel_or_restart(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
-        self._unsent_events = []
+        self._unsent_events, self._shared_frames = [], []
         if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1
