@@ -90,9 +90,11 @@ def import_(
     data = _read_dump(file, identity)
     with ProgressBar("reading the file") as progress:
         dump = dump_format.parse_dump(data, file, empty_values)
-        entries = [entry for entry in dump.entries.values() if ttl_ms or not entry.lease]
-        progress.start_phase("importing", len(entries), "keys")
         with settings.store() as store, warn_if_incomplete("import"):
+            if dump.entries:
+                dump.reject_oversized_entries(dump_format.read_request_limit(store.status()))
+            entries = [entry for entry in dump.entries.values() if ttl_ms or not entry.lease]
+            progress.start_phase("importing", len(entries), "keys")
             _write_entries(store, entries, ttl_ms or 0, progress)
         if dump.counters:
             progress.start_phase("advancing counters")

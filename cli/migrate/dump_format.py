@@ -26,9 +26,10 @@ from .revision_order import KeyChange
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
+    from danube_raft.wire.status import NodeStatus
 
-MAX_RECORD_BYTES = 1_500_000
-"""Maximum combined size of a key and its value, slightly below the request size limit."""
+REQUEST_OVERHEAD_BYTES = 160
+"""The size of a guarded write besides its value and its key, which the guard repeats."""
 
 _FORMAT_HINT = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
@@ -77,9 +78,16 @@ class Dump:
         else:
             self._add_entry(key, entry)
 
+    def reject_oversized_entries(self, max_request_bytes: int) -> None:
+        """Reject the keys that a cluster with this limit cannot write."""
+        for key, entry in list(self.entries.items()):
+            if not fits_request(entry.key, entry.value or b"", max_request_bytes):
+                self.rejected_keys[key] = f"key and value are too long for max_request_bytes = {max_request_bytes}"
+                del self.entries[key]
+
     def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
         """Accept or reject an ordinary key."""
-        if reason := rejection_reason(key, len(entry.key) + len(entry.value or b"")):
+        if reason := rejection_reason(key):
             self.rejected_keys[key] = reason
         elif self.entries.setdefault(key, entry).value != entry.value:
             self.rejected_keys[key] = "the key appears more than once in the file, with different values"
@@ -158,7 +166,7 @@ def _decode_entry(item: Any, index: int) -> KeyChange:
         raise typer.BadParameter(f"kvs[{index}]: expected a key and a value, both in base64") from None
 
 
-def rejection_reason(key: str | bytes, record_bytes: int) -> str | None:
+def rejection_reason(key: str | bytes) -> str | None:
     """Return the reason why this key cannot be written, or None if it can."""
     from danube_raft.errors import Rejected
     from danube_raft.wire import arguments
@@ -167,7 +175,19 @@ def rejection_reason(key: str | bytes, record_bytes: int) -> str | None:
         arguments.check_key("the key", key)
     except Rejected as error:
         return error.message
-    return f"key and value are longer than {MAX_RECORD_BYTES} bytes" if record_bytes > MAX_RECORD_BYTES else None
+    return None
+
+
+def fits_request(key: bytes, value: bytes, max_request_bytes: int) -> bool:
+    """Whether a node with this limit accepts a guarded write of the value."""
+    return REQUEST_OVERHEAD_BYTES + 2 * len(key) + len(value) <= max_request_bytes
+
+
+def read_request_limit(status: NodeStatus) -> int:
+    """A node's `max_request_bytes`. Releases that do not report it have the default."""
+    from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
+
+    return status.get("max_request_bytes", DEFAULT_MAX_REQUEST_BYTES)
 
 
 def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from danube_raft.client.transaction import Key
-from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
+from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge, TooManyOperations
 from danube_raft.wire.byte_key import key_bytes, to_key
 
 from ..output import format_key
@@ -151,7 +151,7 @@ class KeyCopy:
         except LeaseNotFound:
             self.leases.has_lease_expired_locally = True
             self.leases.renew()
-        except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
+        except (InvalidArgument, PermissionDenied, RequestTooLarge, TooManyOperations) as error:
             if len(batch) > 1:
                 for change in batch:
                     self._write_batch([change])
@@ -175,7 +175,7 @@ class KeyCopy:
         if self.rejected:
             self.rejected.pop(format_key(key), None)
         if value is not None:
-            if reason := rejection_reason(to_key(key), len(key) + len(value)) or self.leases.rejected.get(lease):
+            if reason := rejection_reason(to_key(key)) or self.leases.rejected.get(lease):
                 self.rejected[format_key(key)] = reason
             elif not lease or lease in self.leases.ttl_ms:
                 return change

@@ -30,6 +30,7 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
 
+from ..migrate.dump_format import read_request_limit
 from ..migrate.revision_order import is_queue_item
 from .plan import KeyRestore, KeyVersion, RestoreAction, RestorePlan, SkipReason
 from .undo import HistoryLimits
@@ -73,6 +74,7 @@ class RestoreScope:
         self.prefix = to_key(key_bytes(prefix))
         self.exact = exact
         self.status = store.status()
+        self.max_request_bytes = read_request_limit(self.status)
 
     def versions_at(self, revision: int) -> Iterator[KeyVersion]:
         """Yield the keys as they were at `revision`. Raises Compacted or FutureRevision.

@@ -22,7 +22,7 @@ from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREF
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..migrate.counters import MAX_COUNTER
-from ..migrate.dump_format import is_user_record, rejection_reason
+from ..migrate.dump_format import fits_request, is_user_record, rejection_reason
 
 _COUNTERS_PREFIX, _COUNTER_MARKS_PREFIX, _USERS_PREFIX, _USER_COPIES_PREFIX = (
     prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX, USERS_PREFIX, LEGACY_USERS_PREFIX)
@@ -130,6 +130,7 @@ def build_plan(
     target_versions: Iterable[KeyVersion],
     current_versions: Iterable[KeyVersion],
     lease_rule: LeaseRule,
+    max_request_bytes: int,
     *,
     only_missing: bool = False,
     unsupported_keys: Container[bytes] = (),
@@ -154,7 +155,7 @@ def build_plan(
             plan.skip(SkipReason.TOO_LARGE, key)
         elif (target is not None and target.is_counter) or (current is not None and current.is_counter):
             _plan_counter_restore(plan, change)
-        elif reason := _skip_reason(change, lease_rule):
+        elif reason := _skip_reason(change, lease_rule, max_request_bytes):
             plan.skip(reason, key)
         else:
             plan.changes.append(change)
@@ -191,12 +192,12 @@ def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
         plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = int(target.value)
 
 
-def is_too_large(version: KeyVersion) -> bool:
-    """Whether no request can write this version. Only a migration from etcd creates such versions."""
-    return rejection_reason(version.key, len(version.key) + len(version.value)) is not None
+def is_too_large(version: KeyVersion, max_request_bytes: int) -> bool:
+    """Whether a node with this limit cannot write the version."""
+    return rejection_reason(version.key) is not None or not fits_request(version.key, version.value, max_request_bytes)
 
 
-def _skip_reason(change: KeyRestore, lease_rule: LeaseRule) -> SkipReason | None:
+def _skip_reason(change: KeyRestore, lease_rule: LeaseRule, max_request_bytes: int) -> SkipReason | None:
     key, target, current = change
     for version in (target, current):
         if version is None:
@@ -205,6 +206,6 @@ def _skip_reason(change: KeyRestore, lease_rule: LeaseRule) -> SkipReason | None
             return SkipReason.USER
         if ends_with_lease_id(key, version.lease):
             return SkipReason.LOCK
-    if target is not None and is_too_large(target):
+    if target is not None and is_too_large(target, max_request_bytes):
         return SkipReason.TOO_LARGE
     return lease_rule.skip_reason(change)

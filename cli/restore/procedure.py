@@ -58,7 +58,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
         with gc_paused():
             source = _read_source(scope, options)
             plan = _plan_restore(scope, source, options)
-        undo_obstacles = find_undo_obstacles(plan, scope.history_limits())
+        undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
         if options.dry_run and is_json:
             show_json(preview.plan_to_json(plan, undo_obstacles))
         else:
@@ -132,6 +132,7 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
             source.versions,
             current_versions,
             lease_rule,
+            scope.max_request_bytes,
             only_missing=options.only_missing,
             unsupported_keys=source.unsupported_keys,
         )

@@ -33,7 +33,7 @@ class HistoryLimits(NamedTuple):
     max_bytes: int
 
 
-def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits) -> list[UndoObstacle]:
+def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits, max_request_bytes: int) -> list[UndoObstacle]:
     """List the reasons why `plan` cannot be undone, assuming that no other client writes."""
     changes = plan.changes
     event_bytes = sum(
@@ -43,7 +43,9 @@ def find_undo_obstacles(plan: RestorePlan, history_limits: HistoryLimits) -> lis
     does_obstacle_apply = {
         UndoObstacle.HISTORY: len(changes) > history_limits.max_events or event_bytes > history_limits.max_bytes,
         UndoObstacle.LEASE: any(change.detaches_lease for change in changes),
-        UndoObstacle.TOO_LARGE: any(change.current is not None and is_too_large(change.current) for change in changes),
+        UndoObstacle.TOO_LARGE: any(
+            change.current is not None and is_too_large(change.current, max_request_bytes) for change in changes
+        ),
         UndoObstacle.COUNTER: bool(plan.counters),
     }
     return [obstacle for obstacle in UndoObstacle if does_obstacle_apply[obstacle]]

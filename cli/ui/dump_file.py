@@ -30,8 +30,8 @@ from ..restore.plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build
 from .bulk_write import CONFLICT_REASON, MAX_LISTED_KEYS, apply_plan, key_groups_json
 from .fields import key_json, value_json
 
-MAX_FILE_BYTES = 32 << 20
-"""The size limit of a file, before and after decompression."""
+MAX_FILE_BYTES = 64 << 20
+"""The size limit of a file, before and after decompression. The largest value or revision fits, in base64."""
 MAX_FILE_KEYS = 100_000
 PREVIEW_CHARACTERS = 200
 _LIMITS_TEXT = f"{MAX_FILE_BYTES >> 20} MiB and {MAX_FILE_KEYS:,} keys"
@@ -146,7 +146,7 @@ def _plan_import(
             versions.append(KeyVersion(entry.key, entry.value or b"", 0, entry.mod_revision))
     versions.sort()
     current_versions = scope.current_versions_of([version.key for version in versions])
-    plan = build_plan(versions, current_versions, LeaseRule((), is_same_cluster=False))
+    plan = build_plan(versions, current_versions, LeaseRule((), is_same_cluster=False), scope.max_request_bytes)
     for skip_reason, keys in plan.skipped.items():
         skipped_keys[_IMPORT_SKIP_REASONS.get(skip_reason, skip_reason.value)] = keys
     return plan, skipped_keys

@@ -65,7 +65,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
             change.key for change in plan.changes if change.key.startswith(_RESERVABLE_PREFIXES)
         ],
     }
-    undo_obstacles = find_undo_obstacles(plan, scope.history_limits(is_one_revision=True))
+    undo_obstacles = find_undo_obstacles(plan, scope.history_limits(is_one_revision=True), scope.max_request_bytes)
     return {
         "revision": revision,
         "count": key_count,
@@ -146,7 +146,7 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
         if (current.value, current.lease) == (old_versions[current.key].value, old_versions[current.key].lease)
     }
     alive_leases = scope.alive_leases() if any(version.lease for version in versions) else ()
-    plan = build_plan(versions, (), LeaseRule(alive_leases, is_same_cluster=True))
+    plan = build_plan(versions, (), LeaseRule(alive_leases, is_same_cluster=True), scope.max_request_bytes)
     skipped_keys = {_UNDO_SKIP_REASONS.get(reason, reason.value): keys for reason, keys in plan.skipped.items()}
     result = apply_plan(scope, plan, {CONFLICT_REASON: sorted(rewritten_keys - unchanged_keys), **skipped_keys})
     return {**result, "unchanged": len(unchanged_keys)}

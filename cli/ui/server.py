@@ -22,12 +22,12 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse, code_name
-from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES
+from danube_raft.wire.limits import MAX_REQUEST_BYTES
 
 from .api import UiApi
 from .dump_file import FILE_TOO_LARGE_MESSAGE, MAX_FILE_BYTES
 
-MAX_BODY_BYTES = 8 * GUARANTEED_FRAME_BYTES
+MAX_BODY_BYTES = 6 * MAX_REQUEST_BYTES
 """JSON escaping expands one byte of a value to at most six bytes."""
 MAX_UPLOAD_BODY_BYTES = MAX_FILE_BYTES * 3 // 2
 """Base64 expands a file by a third."""
@@ -124,7 +124,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         max_bytes, too_large_message = (
             (MAX_UPLOAD_BODY_BYTES, FILE_TOO_LARGE_MESSAGE)
             if name in _UPLOAD_ENDPOINTS
-            else (MAX_BODY_BYTES, "the value is too large: the request size limit is 1.5 MiB")
+            else (MAX_BODY_BYTES, f"the value is too large: no node accepts more than {MAX_REQUEST_BYTES >> 20} MiB")
         )
         content_length = self.headers.get("Content-Length", "")
         if self.headers.get_content_type() != "application/json" or not (

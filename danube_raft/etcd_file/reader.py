@@ -45,7 +45,7 @@ from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
 MAX_PUT_KEY_AND_VALUE_BYTES: Final = DEFAULT_MAX_REQUEST_BYTES - 128
-"""A key and its value of this combined size fit into a put, together with the other fields of the request."""
+"""A key and its value of this combined size fit into a put under the default limit."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
 NO_CHECKSUM_WARNING: Final = (
@@ -193,7 +193,10 @@ class _MachineBuilder:
             for key, record in self._machine.history.records.items()
             if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_PUT_KEY_AND_VALUE_BYTES
         )
-        warning_suffix = f"can be read and deleted, but not rewritten, because a request is limited to {DEFAULT_MAX_REQUEST_BYTES} bytes"
+        warning_suffix = (
+            "can be read and deleted, but not rewritten unless `max_request_bytes` (etcd's `--max-request-bytes`) is "
+            f"raised above its default of {DEFAULT_MAX_REQUEST_BYTES}"
+        )
         for key, size in oversized_keys[:MAX_KEYS_IN_WARNINGS]:
             self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {warning_suffix}")
         if len(oversized_keys) > MAX_KEYS_IN_WARNINGS:

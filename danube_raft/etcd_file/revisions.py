@@ -24,14 +24,11 @@ from danube_raft.kv.history import History
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.wire.arguments import RESERVED_PREFIXES
 from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, to_key
-from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_REQUEST_BYTES
 from danube_raft.wire.records import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION
 
-MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
-"""etcd can be configured to accept values above our request limit.
-
-They are kept as long as a transaction can return them.
-"""
+MAX_VALUE_BYTES: Final = MAX_REQUEST_BYTES
+"""A value is kept if some `max_request_bytes` admits it, even if the node's own setting is lower."""
 _RESERVED_KEY_PREFIXES: Final = tuple(map(str.encode, RESERVED_PREFIXES))
 
 

@@ -459,7 +459,7 @@ def test_exported_folder_is_imported_after_preview(page, store, tmp_path):
         chooser.value.set_files(path)
 
     dialog, invalid_file = page.get_by_role("dialog"), tmp_path / "invalid.json"
-    for size, cause in ((0, "invalid.json is empty"), (MAX_FILE_BYTES + 1, "limit of 32 MiB")):
+    for size, cause in ((0, "invalid.json is empty"), (MAX_FILE_BYTES + 1, "limit of 64 MiB")):
         with invalid_file.open("wb") as content:
             content.truncate(size)
         choose(invalid_file)

@@ -189,7 +189,7 @@ def test_invalid_dump_is_usage_error(run, tmp_path, text):
 
 
 def test_rejected_import_write_exits_1_and_warns_of_incomplete_import(run_live, tmp_path, monkeypatch):
-    monkeypatch.setattr("danube_raft_cli.migrate.dump_format.rejection_reason", lambda *_: None)
+    monkeypatch.setattr("danube_raft_cli.migrate.dump_format.fits_request", lambda *_: True)
     file = tmp_path / "etcd.json"
     file.write_text(json.dumps({"kvs": [dump_entry(b"/rejected/large", bytes(1_600_000))]}))
     result = run_live("import", str(file))

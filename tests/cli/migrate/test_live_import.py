@@ -145,11 +145,8 @@ def test_unreachable_etcd_is_named_in_error(run_live, live_node):
     )
 
 
-@pytest.mark.parametrize("rejected_by", ["program", "cluster"])
-def test_import_deletes_copied_key_if_target_rejects_its_new_value(import_parts, monkeypatch, rejected_by):
+def test_import_deletes_copied_key_if_target_rejects_its_new_value(import_parts):
     _, target_store, copy = import_parts
-    if rejected_by == "cluster":
-        monkeypatch.setattr(etcd_copy, "rejection_reason", lambda *_: None)
     copy.apply([KeyChange(b"/ir/a", b"old")])
     copy.apply([KeyChange(b"/ir/a", bytes(3 << 20))])
     assert (target_store.count("/ir/"), list(copy.rejected), copy.keys) == (0, ["/ir/a"], set())
