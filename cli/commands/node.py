@@ -172,12 +172,17 @@ def _read_snapshot(
 ) -> SurvivingState:
     """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
     from danube_raft.errors import InvalidArgument
+    from danube_raft.node.memory_budget import apply_limit_setting, largest_store_bytes
+    from danube_raft.node.system.host import read_memory_limit
     from danube_raft.offline.recover import read_snapshot
+    from danube_raft.wire.limits import MAX_INTEGER
 
     from .snapshot import snapshot_path
 
+    memory_limit = apply_limit_setting(config, read_memory_limit())
+    capacity_bytes = largest_store_bytes(memory_limit.limit_bytes) if memory_limit else MAX_INTEGER
     with snapshot_path(snapshot, identity) as path, ProgressBar("reading the snapshot"):
-        state = read_snapshot(path, bump_revision, config.quota_bytes)
+        state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
             warn(escape_controls(f"unsupported: {text}"))

@@ -41,7 +41,7 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
 def set_quota(
     settings: Settings,
     size: Annotated[
-        str, typer.Argument(metavar="SIZE", help="New quota, from 1MiB to 8GiB. A bare number means bytes.")
+        str, typer.Argument(metavar="SIZE", help="New quota, from 1MiB to 1024GiB. A bare number means bytes.")
     ],
 ) -> None:
     """Change the quota on all nodes.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from danube_raft.config import MIB
-from danube_raft.node.memory_budget import describe_oversized_quota, required_memory_bytes
+from danube_raft.node.memory_budget import describe_oversized_quota, memory_per_quota_byte, required_memory_bytes
+from danube_raft.wire.limits import MAX_QUOTA_BYTES
 from danube_raft.wire.status import NodeStatus
 
 from ..output import format_bytes
@@ -15,30 +16,41 @@ MIN_FREE_MEMORY_BYTES = 32 * MIB
 CAPACITY_WARNING_RATIO = 0.8
 
 
+def _state_memory_bytes(status: NodeStatus) -> int:
+    """The size of the store in memory. Releases up to 0.4.0 count that size against the quota."""
+    return status.get("state_memory_bytes", status["state_bytes"])
+
+
 def _check_quota_fits(survey: Survey) -> list[Finding]:
-    findings = []
-    for node in survey.responding_nodes:
+    """Report the nodes whose memory is too small for the quota, in one finding about the smallest of them."""
+    findings_by_name = {}
+    nodes = [node for node in survey.responding_nodes if "memory_limit_bytes" in node.status]
+    store_bytes = max((_state_memory_bytes(node.status) for node in nodes), default=0)
+    for node in sorted(nodes, key=lambda node: node.status["memory_limit_bytes"]):
         status = node.status
-        if "memory_limit_bytes" in status and (
-            finding := describe_oversized_quota(
-                status["quota_bytes"], status["memory_limit_bytes"], status["memory_limit_source"]
-            )
+        if finding := describe_oversized_quota(
+            status["quota_bytes"], store_bytes, status["memory_limit_bytes"], status["memory_limit_source"]
         ):
-            text, advice = finding
-            findings.append(Finding(WARNING, f"{node.name}: {text}", advice))
-    return findings
+            findings_by_name[node.name] = finding
+    if not findings_by_name:
+        return []
+    name, *other_names = findings_by_name
+    text, advice = findings_by_name[name]
+    others = f"; it does not fit on {', '.join(other_names)} either" if other_names else ""
+    return [Finding(WARNING, f"{name}: {text}{others}", advice)]
 
 
 def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Finding]:
     """Warn if the memory of a voter stops growth below `quota_bytes`. The status of any node names that voter."""
     capacity_bytes = status.get("memory_capacity_bytes", quota_bytes)
-    if quota_bytes <= capacity_bytes:
+    if quota_bytes <= capacity_bytes or quota_bytes == MAX_QUOTA_BYTES:
         return []
     text = (
         f"the quota does not fit in the memory of node {status['memory_node_id']}, so the cluster rejects growth at "
         f"{format_bytes(capacity_bytes)}"
     )
-    return [Finding(WARNING, text, f"give each node {required_memory_bytes(quota_bytes) // MIB} MiB of memory")]
+    store_bytes = int(quota_bytes * memory_per_quota_byte(status["state_bytes"], _state_memory_bytes(status)))
+    return [Finding(WARNING, text, f"give each node {required_memory_bytes(store_bytes) // MIB} MiB of memory")]
 
 
 def _check_capacity(survey: Survey) -> list[Finding]:

@@ -139,8 +139,8 @@ _TRANSLATED_FLAGS = (
     _translated("election-timeout", UINT, "election_min_ms",
         "In milliseconds, and raised to at least 50. `election_max_ms` is twice as long.", "1000"),
     _translated("quota-backend-bytes", INT, "quota_bytes",
-        "Limited to the range from 1 MiB to 8 GiB. The cluster has one quota, which a member sets whenever it starts "
-        "with this flag. Without the flag, the quota stays as it is.", "0"),
+        "At least 1 MiB. A negative value means the highest quota, 1 TiB. The cluster has one quota, which a member "
+        "sets whenever it starts with this flag. Without the flag, the quota stays as it is.", "0"),
     _request_limit("max-request-bytes", "max_request_bytes", MAX_REQUEST_BYTES),
     _request_limit("max-txn-ops", "max_txn_ops", MAX_TXN_STEPS),
     _translated("auto-compaction-mode", one_of("periodic", "revision", ""), "",

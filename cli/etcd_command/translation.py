@@ -204,7 +204,7 @@ def _translate_quota(options: EtcdOptions) -> dict[str, Any]:
     quota_bytes = (
         MAX_QUOTA_BYTES if requested_bytes < 0 else min(max(requested_bytes, MIN_QUOTA_BYTES), MAX_QUOTA_BYTES)
     )
-    if quota_bytes != requested_bytes:
+    if requested_bytes > 0 and quota_bytes != requested_bytes:
         options.warnings.append(
             f"{options.origin('quota-backend-bytes')} is outside the supported range: the quota is {quota_bytes} bytes"
         )

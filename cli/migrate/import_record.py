@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from danube_raft.client.transaction import Key, when
-from danube_raft.errors import PermissionDenied
+from danube_raft.errors import NoSpace, PermissionDenied
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
@@ -78,10 +78,28 @@ class ImportRecord:
                 "revisions": self._revision_ranges[-MAX_STORED_RANGES:],
             }
             steps = [*steps, Key(self._key).put(json.dumps(value).encode())]
-        outcome = self._store.txn(when().then(*steps))
+        try:
+            outcome = self._store.txn(when().then(*steps))
+        except NoSpace:
+            if not self._compact_own_history():
+                raise
+            outcome = self._store.txn(when().then(*steps))
         # A transaction that changes nothing returns the revision of an earlier write.
         if any(result != 0 for result in outcome.results):
             self._add_revision(outcome.revision)
+
+    def _compact_own_history(self) -> bool:
+        """Compact the history if it is all the import's, and return whether that happened.
+
+        The past versions of the record can fill a quota that etcd's data fits, because etcd does not store them.
+        """
+        first_revision = max(1, self._store.status().get("compaction_revision", 0)) + 1
+        revision = self._store.revision(consistency="linearizable")
+        if first_revision <= revision and self.covers(first_revision, revision):
+            with suppress(PermissionDenied):
+                self._store.compact(revision)
+                return True
+        return False
 
     def _add_revision(self, revision: int) -> None:
         if self._revision_ranges and self._revision_ranges[-1][1] + 1 == revision:

@@ -17,7 +17,9 @@ from danube_raft.client.record import DELETE
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Prefix, when
 from danube_raft.errors import Compacted, InvalidArgument, Uncertain
+from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
 from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
+from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_READ_RECORDS
@@ -84,9 +86,9 @@ def _would_undo_exceed_quota(scope: RestoreScope, revision: int) -> bool:
     # Neither the tombstones nor the copy are larger than the store.
     if free_bytes >= 2 * state_bytes:
         return False
-    sizes = (
-        2 * (RECORD_OVERHEAD_BYTES + len(version.key)) + len(version.value) for version in scope.versions_at(revision)
-    )
+    has_etcd_quota = scope.status.get("feature_level", features.BASE) >= features.ETCD_QUOTA
+    overhead_bytes = QUOTA_BYTES_PER_VERSION if has_etcd_quota else RECORD_OVERHEAD_BYTES
+    sizes = (2 * (overhead_bytes + len(version.key)) + len(version.value) for version in scope.versions_at(revision))
     return any(total_bytes > free_bytes for total_bytes in accumulate(sizes))
 
 

@@ -9,8 +9,8 @@ A file has one of three origins:
 In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a
 counter never decreases, and the record of a user follows the user's roles in etcd.
 
-The state in a file that etcd wrote last must fit the quota, if necessary without its older history. The state in a
-node's own file is never reduced, because it may exceed a quota that an admin has lowered.
+The quota plays no part: a store that exceeds it starts full, as etcd would. A file that etcd wrote last loses its older
+history if that does not fit in memory. The state in a node's own file is never reduced.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_pages import INITIAL_TRANSACTION_ID
 from danube_raft.etcd_file.bolt_reader import BoltReader
@@ -39,7 +39,7 @@ from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER, MAX_QUOTA_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
@@ -74,15 +74,15 @@ class EtcdFile(NamedTuple):
 def read_etcd_file(
     descriptor: int,
     on_progress: Callable[[int], None] = lambda _: None,
-    import_quota_bytes: int = 0,
+    max_state_bytes: int = MAX_INTEGER,
     feature_level: int = limits.FEATURE_LEVEL,
 ) -> EtcdFile:
     """Read an open file, which stays locked against etcd until it is closed. `on_progress` receives a percentage.
 
-    `import_quota_bytes` is the quota that a file of etcd must fit. 0 means the quota in the file, or else the default.
+    `max_state_bytes` is the size in memory at which a file of etcd loses history. Its keys alone may still exceed it.
     `feature_level` is the level of the resulting state, and at least 4.
 
-    Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
+    Raises Corrupt, NewerFormat, DataDirInUse or OSError.
     """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -90,7 +90,7 @@ def read_etcd_file(
         raise DataDirInUse(
             "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
         ) from None
-    return _MachineBuilder(BoltReader(descriptor, on_progress), import_quota_bytes).build(feature_level)
+    return _MachineBuilder(BoltReader(descriptor, on_progress), max_state_bytes).build(feature_level)
 
 
 def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
@@ -112,7 +112,7 @@ def check_storage_version(meta: Mapping[bytes, bytes]) -> None:
 
 
 class _MachineBuilder:
-    def __init__(self, file: BoltReader, import_quota_bytes: int) -> None:
+    def __init__(self, file: BoltReader, max_state_bytes: int) -> None:
         if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
         self._file = file
@@ -120,10 +120,10 @@ class _MachineBuilder:
         self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_untouched_by_etcd = has_supplement and file.meta.transaction_id <= INITIAL_TRANSACTION_ID
         self._machine = Machine()
-        self._machine.stored_quota_bytes = self._supplement.stored_quota_bytes
-        self._max_state_bytes = (
-            MAX_INTEGER if self._is_untouched_by_etcd else import_quota_bytes or self._machine.quota_bytes
-        )
+        # etcd has ignored the quota in the file, and may have grown to its own default.
+        if self._is_untouched_by_etcd or self._supplement.stored_quota_bytes > limits.DEFAULT_QUOTA_BYTES:
+            self._machine.stored_quota_bytes = self._supplement.stored_quota_bytes
+        self._max_state_bytes = MAX_INTEGER if self._is_untouched_by_etcd else max_state_bytes
         self._unsupported_reasons: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
@@ -159,7 +159,7 @@ class _MachineBuilder:
                 (session.id, session.used_ms, session.low_water, dict(session.results))
                 for session in saved_state.sessions
             )
-        self._shrink_history_to_quota(compaction_revision)
+        self._shrink_history_to_memory(compaction_revision)
         cluster_id = saved_state.cluster_id if self._is_untouched_by_etcd else 0
         return EtcdFile(
             machine,
@@ -291,17 +291,10 @@ class _MachineBuilder:
                 if key not in expected_keys:
                     raise Corrupt(f"the reserved key {quote_name(key_bytes(key))} belongs to no user or counter")
 
-    def _shrink_history_to_quota(self, compaction_revision: int) -> None:
+    def _shrink_history_to_memory(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
         shrink_history(history, self._max_state_bytes - (machine.state_bytes - history.state_bytes))
-        if machine.state_bytes >= self._max_state_bytes:
-            raise NoSpace(
-                f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
-                f"{self._max_state_bytes}; specify a larger `quota_bytes` (at most {MAX_QUOTA_BYTES >> 30} GiB) for "
-                "`danube-raft node recover`, or delete keys in etcd and take another snapshot",
-                machine.state_bytes,
-            )
         if history.compaction_revision > compaction_revision:
             self._warnings.append(
-                f"the store cannot hold etcd's whole history, and keeps it from revision {history.compaction_revision}"
+                f"etcd's whole history does not fit in memory, and is kept from revision {history.compaction_revision}"
             )

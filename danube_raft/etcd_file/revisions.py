@@ -4,8 +4,8 @@ etcd keeps the events of its compaction revision, and the history does not. As o
 therefore C - 1 here. etcd has dropped the versions that those events replaced, so the history has a gap, and reads
 start at C.
 
-Reading keeps every revision number. The compaction revision rises further only if the history exceeds the quota, or if
-one revision changes a key twice, which the history cannot represent.
+Reading keeps every revision number. The compaction revision rises further only if the history exceeds the memory, or
+if one revision changes a key twice, which the history cannot represent.
 
 A version that the store cannot hold is replayed as a delete, so that no older value of its key takes its place.
 If that version is an oversized past value, reads start at the revision that replaced it.

@@ -77,6 +77,7 @@ class History:
         "_cached_oldest_revision_stats",
         "_deleted_keys",
         "_live_keys",
+        "base_version_count",
         "before_compaction",
         "chains",
         "compaction_revision",
@@ -101,6 +102,8 @@ class History:
         """Size of all events, as `record.record_state_bytes` counts it."""
         self.state_bytes = 0
         """Size of all retained versions, as `record.record_state_bytes` counts it. Each version counts once."""
+        self.base_version_count = 0
+        """Number of retained versions that are not in `events`. Only a compaction changes it."""
         self.reclaimable_bytes = 0
         """Size of the versions in `chains`, which a compaction to the current revision would free."""
         self.gap_revision = 0
@@ -140,6 +143,7 @@ class History:
         history.event_bytes = total_state_bytes(events)
         history.reclaimable_bytes = sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
         history.state_bytes = total_state_bytes(records.values()) + history.reclaimable_bytes
+        history.base_version_count = len(records) + sum(map(len, chains.values())) - len(events)
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
         history.gap_revision = gap_revision
@@ -319,6 +323,7 @@ class History:
         freed_bytes = total_state_bytes(freed_versions)
         self.state_bytes -= freed_bytes
         self.reclaimable_bytes -= freed_bytes
+        self.base_version_count += len(dropped_events) - len(freed_versions)
         for observer in self.observers:
             observer.after_versions_are_dropped(freed_versions)
 

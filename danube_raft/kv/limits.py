@@ -23,9 +23,17 @@ what each level adds."""
 DEFAULT_QUOTA_BYTES = 2 << 30
 """The quota of a cluster that has stored none, which includes every cluster below feature level 4.
 
-The quota limits the total size of the state: records, history, leases and cached session results. At the quota,
-commands that grow the state are rejected with NoSpace. Deletes, compactions, expiries and lease renewals are always
-accepted, because they free space or keep leases alive."""
+The quota limits `ReplicatedState.quota_used_bytes`. At the quota, commands that grow the state are rejected with
+NoSpace. Deletes, compactions, expiries and lease renewals are always accepted, because they free space or keep leases
+alive."""
+
+QUOTA_BYTES_PER_VERSION = 32
+"""What a version of a key counts against the quota, besides its key and value.
+
+etcd needs at least 36 bytes, for a tombstone: 16 for bbolt's leaf element, 18 for the revision and 2 for protobuf."""
+
+QUOTA_BYTES_PER_LEASE = 24
+"""etcd needs at least 28 bytes: 16 for bbolt's leaf element, 8 for the ID and 4 for protobuf."""
 
 MAX_SESSIONS = 50_000
 """Maximum number of sessions.
@@ -46,7 +54,7 @@ CACHED_RESULT_OVERHEAD_BYTES = 280
 """Size of a cached result excluding its nested tuples: its integers and its slot in the session."""
 
 LEASE_OVERHEAD_BYTES = 320
-"""How much a lease adds to the size of the state."""
+"""How much a lease adds to the size of the state in memory."""
 
 MAX_KEYS_PER_LOCK = 1_000
 """Maximum number of keys under a native lock's name."""

@@ -125,7 +125,7 @@ class Machine(ReplicatedState):
                     return None
                 self.origins[node] = (boot_epoch, batch_sequence_number)
             # This is `is_full`, inlined to save two calls per entry.
-            self._is_store_full = self.state_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
+            self._is_store_full = self.quota_used_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
             return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
@@ -329,7 +329,7 @@ class Machine(ReplicatedState):
     def _set_quota(self, op: cluster_ops.QuotaSetOp) -> cluster_ops.QuotaSetResult:
         previous_quota_bytes = self.quota_bytes
         self._store_quota(op.quota_bytes)
-        return cluster_ops.QuotaSetResult(previous_quota_bytes, self.state_bytes)
+        return cluster_ops.QuotaSetResult(previous_quota_bytes, self.quota_used_bytes)
 
     @user_ops.UserSetOp.handler(_handlers)
     def _set_user(self, op: user_ops.UserSetOp) -> user_ops.UserRecordResult:

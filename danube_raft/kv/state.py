@@ -16,6 +16,7 @@ from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.users import Users
@@ -77,9 +78,25 @@ class ReplicatedState:
 
     @property
     def state_bytes(self) -> int:
-        """The size of the state, which `quota_bytes` limits."""
+        """An estimate of the state's size in memory, which the memory capacity limits (`node/memory_budget.py`)."""
         lease_bytes = limits.LEASE_OVERHEAD_BYTES * len(self.leases)
         return self.history.state_bytes + self.sessions.cached_bytes + lease_bytes
+
+    @property
+    def quota_used_bytes(self) -> int:
+        """The size that `quota_bytes` limits. Clients see it as the size of the store, under the name `state_bytes`.
+
+            quota_used_bytes ≤ state_bytes
+            quota_used_bytes ≤ the size of any etcd database with these versions and leases, from level 5 on
+
+        So whatever fits a quota in etcd fits it here, and the rise of the level fills no store.
+        """
+        if self.feature_level < features.ETCD_QUOTA:
+            return self.state_bytes
+        history = self.history
+        version_count = history.base_version_count + len(history.events)
+        uncounted_bytes = (RECORD_OVERHEAD_BYTES - limits.QUOTA_BYTES_PER_VERSION) * version_count
+        return history.state_bytes - uncounted_bytes + limits.QUOTA_BYTES_PER_LEASE * len(self.leases)
 
     @property
     def quota_bytes(self) -> int:
@@ -89,7 +106,7 @@ class ReplicatedState:
     @property
     def is_full(self) -> bool:
         """Whether the state has reached the quota, so that writes that need space are rejected."""
-        return self.state_bytes >= self.quota_bytes
+        return self.quota_used_bytes >= self.quota_bytes
 
     def release_memory(self) -> None:
         """Free the parts that can be large, even if others still refer to this state. It is unusable afterwards."""

@@ -2,9 +2,10 @@
 
     memory limit ≥ 1.4 x store + 200 MiB
 
-A node holds its store once. The factor covers the difference between real memory and the size that the quota counts,
-and the versions that a background job pins, up to a quarter of the largest store. A job that pins more lowers the
-capacity until it has released them. The rest is for the processes, their buffers and the requests in flight.
+A node holds its store once. Its size here is the estimate `ReplicatedState.state_bytes`. The quota counts less, several
+times less for small keys, so it does not protect the memory. The factor covers the difference between real memory and
+the estimate, and the versions that a background job pins, up to a quarter of the largest store. A job that pins more
+lowers the capacity until it has released them. The rest is for the processes, their buffers and the requests in flight.
 
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
 use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
@@ -19,6 +20,7 @@ from math import ceil
 
 from danube_raft.config import MIB, Config
 from danube_raft.node.system.memory import MemoryLimit
+from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 MEMORY_PER_STORE_BYTE = 1.4
 OVERHEAD_BYTES = 200 * MIB
@@ -32,6 +34,8 @@ BUFFER_DIVISOR = 32
 """Each of `_BUFFER_SETTINGS` is at most this fraction of the limit."""
 HISTORY_DIVISOR = 2
 """The history is at most this fraction of the largest store, or else overwriting a few keys would fill the memory."""
+MIN_SAMPLE_BYTES = MIB
+"""A smaller store does not show how large its future keys and values will be."""
 _BUFFER_SETTINGS = (
     "log_cache_bytes", "unacked_write_max_bytes", "unapplied_max_bytes", "waiting_max_bytes", "max_request_bytes",
 )  # fmt: skip
@@ -60,6 +64,11 @@ def required_memory_bytes(store_bytes: int) -> int:
     return ceil(MEMORY_PER_STORE_BYTE * ceil(store_bytes / MIB)) * MIB + OVERHEAD_BYTES
 
 
+def memory_per_quota_byte(quota_used_bytes: int, store_bytes: int) -> float:
+    """Return how many times larger a store is in memory than the quota counts it."""
+    return store_bytes / quota_used_bytes if quota_used_bytes and store_bytes >= MIN_SAMPLE_BYTES else 1
+
+
 def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0) -> int:
     """Return the positive memory capacity of a node whose store has `store_bytes`, and whose jobs pin further bytes."""
     capacity_bytes = largest_store_bytes(limit.limit_bytes)
@@ -80,18 +89,19 @@ def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:
     return replace(config, history_max_bytes=min(config.history_max_bytes, max_history_bytes), **sizes)
 
 
-def describe_oversized_quota(quota_bytes: int, limit_bytes: int, limit_source: str) -> tuple[str, str] | None:
-    """Return a finding and its remedy if the quota does not fit in the memory limit."""
+def describe_oversized_quota(
+    quota_bytes: int, store_bytes: int, limit_bytes: int, limit_source: str
+) -> tuple[str, str] | None:
+    """Return a finding and its remedy if no store can reach the quota within the memory limit."""
     store_mib = largest_store_bytes(limit_bytes) // MIB
-    if quota_bytes <= store_mib * MIB:
+    if quota_bytes <= store_mib * MIB or quota_bytes == MAX_QUOTA_BYTES:
         return None
-    return (
-        (
-            f"the quota of {quota_bytes // MIB} MiB does not fit in the memory limit of {limit_bytes // MIB} MiB "
-            f"({limit_source}), so the cluster rejects growth at {store_mib} MiB"
-        ),
-        (
-            f"give the node {required_memory_bytes(quota_bytes) // MIB} MiB of memory, or run "
-            f"`danube-raft quota set {store_mib}MiB`"
-        ),
+    finding = (
+        f"the quota of {quota_bytes // MIB} MiB does not fit in the memory limit of {limit_bytes // MIB} MiB "
+        f"({limit_source}), so the cluster rejects growth at {store_mib} MiB, or earlier with small keys"
     )
+    remedy = f"give the node {required_memory_bytes(max(quota_bytes, store_bytes)) // MIB} MiB of memory"
+    # A lower quota does not help a store that already fills the memory.
+    if store_bytes < store_mib * MIB:
+        remedy += f", or run `danube-raft quota set {store_mib}MiB`"
+    return finding, remedy

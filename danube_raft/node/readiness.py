@@ -21,8 +21,8 @@ OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete
 def describe_low_memory(node_id: int, capacity_bytes: int) -> str:
     """Return why the cluster rejects growth, and the remedy. `node_id` is the node with the lowest memory capacity."""
     return (
-        f"not enough memory: node {node_id} cannot hold a store of more than {capacity_bytes // MIB} MiB, so writes "
-        "that need more space are rejected; delete keys, or give that node more memory"
+        f"not enough memory: node {node_id} cannot hold a store of more than {capacity_bytes / MIB:.0f} MiB, so "
+        "writes that need more space are rejected; delete keys, or give that node more memory"
     )
 
 

@@ -22,7 +22,6 @@ from typing import IO, Final, NamedTuple
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.etcd_file.bolt_reader import is_bolt_file
 from danube_raft.storage.snapshot_file import MAGIC
-from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 CHUNK_BYTES: Final = 1 << 20
 GZIP: Final = "gzip"
@@ -73,10 +72,10 @@ def _is_snapshot(file_head: bytes) -> bool:
 SNAPSHOT_CONTENT: Final = ContentType(
     "a snapshot",
     _is_snapshot,
-    2 * MAX_QUOTA_BYTES,
+    16 << 30,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )
-"""The limit is twice the highest quota, because the pages of etcd's format may be only half full."""
+"""The limit is twice the highest quota that etcd recommends, because its pages may be only half full."""
 DUMP_CONTENT: Final = ContentType(
     "JSON",
     lambda file_head: file_head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),

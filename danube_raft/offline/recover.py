@@ -85,8 +85,8 @@ def _describe_quota(machine: Machine) -> list[str]:
     lines = [f"quota: {machine.quota_bytes} bytes"] if machine.stored_quota_bytes else []
     if machine.is_full:
         lines.append(
-            f"warning: the state has {machine.state_bytes} bytes, so the store is full. It is recovered completely; "
-            "raise the quota with `danube-raft quota set` after the node has started"
+            f"warning: the state has {machine.quota_used_bytes} bytes, so the store is full. It is recovered "
+            "completely; raise the quota with `danube-raft quota set` after the node has started"
         )
     return lines
 
@@ -129,13 +129,15 @@ def _describe_permission(permission: Permission) -> str:
     return f"{access} from {quote_name(key)}" + ("" if range_end == UNBOUNDED_END else f" to {quote_name(range_end)}")
 
 
-def read_snapshot(file: Path, bump_revision: bool = False, configured_quota_bytes: int = 0) -> SurvivingState:
+def read_snapshot(
+    file: Path, bump_revision: bool = False, configured_quota_bytes: int = 0, max_state_bytes: int = MAX_INTEGER
+) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
     With `bump_revision`, etcd's revisions are not continued. `configured_quota_bytes` is the node's setting, which
-    becomes the quota for a file that etcd wrote. Raises the errors of `load_native_or_etcd_snapshot`.
+    becomes the quota for a file that etcd wrote. For `max_state_bytes` and errors, see `load_native_or_etcd_snapshot`.
     """
-    snapshot = load_native_or_etcd_snapshot(file, import_quota_bytes=configured_quota_bytes)
+    snapshot = load_native_or_etcd_snapshot(file, max_state_bytes=max_state_bytes)
     if snapshot.is_from_etcd and configured_quota_bytes:
         snapshot.machine.stored_quota_bytes = configured_quota_bytes
     return _state_from_snapshot(snapshot)._replace(

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
 from danube_raft.etcd_file.bolt_reader import FILE_HEAD_BYTES, is_bolt_file
 from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.gc_tuning import gc_paused
@@ -28,7 +28,7 @@ from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import Configuration, unpack_configuration
-from danube_raft.wire.limits import MAX_QUOTA_BYTES
+from danube_raft.wire.limits import MAX_INTEGER
 
 
 class LoadedSnapshot(NamedTuple):
@@ -72,14 +72,13 @@ class LoadedSnapshot(NamedTuple):
 
 
 def load_native_or_etcd_snapshot(
-    path: Path, on_progress: Callable[[int], None] = lambda _: None, import_quota_bytes: int = MAX_QUOTA_BYTES
+    path: Path, on_progress: Callable[[int], None] = lambda _: None, max_state_bytes: int = MAX_INTEGER
 ) -> LoadedSnapshot:
     """Read and verify a snapshot of danube-raft or etcd, or `member/snap/db`. `on_progress` receives a percentage.
 
-    `import_quota_bytes` is as in `read_etcd_file`. The default admits every file that any cluster could import.
+    `max_state_bytes` is as in `read_etcd_file`.
 
-    Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
-    path.
+    Raises Corrupt, NewerFormat, DiskFailed or DataDirInUse (etcd is running), with the file's path.
     """
     with convert_os_errors(path, "read"), path.open("rb") as file, _add_path_to_errors(path), gc_paused():
         file_head = file.read(FILE_HEAD_BYTES)
@@ -90,7 +89,7 @@ def load_native_or_etcd_snapshot(
             )
         if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
             machine, cluster_id, size, sha256, unsupported_reasons, warnings, unsupported_keys = read_etcd_file(
-                file.fileno(), on_progress, import_quota_bytes
+                file.fileno(), on_progress, max_state_bytes
             )
             meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
             return LoadedSnapshot(meta, machine, True, unsupported_reasons, warnings, unsupported_keys)
@@ -130,7 +129,8 @@ def read_configuration(machine: Machine) -> Configuration:
 def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
     """Summarise a snapshot as a map of names to values.
 
-    Sizes are in bytes. `state_bytes` is the size that counts against `quota_bytes`.
+    Sizes are in bytes. `state_bytes` is the size that counts against `quota_bytes`, and `state_memory_bytes` is the
+    size in the sizing rule.
     """
     key_history = machine.history
     return {
@@ -145,7 +145,8 @@ def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
         "sessions": len(machine.sessions),
         "members": [member.raft_addr for member in read_configuration(machine).members],
         "cluster_ms": machine.cluster_ms,
-        "state_bytes": machine.state_bytes,
+        "state_bytes": machine.quota_used_bytes,
+        "state_memory_bytes": machine.state_bytes,
         "quota_bytes": machine.quota_bytes,
         "size_bytes": meta.size,
         "sha256": meta.sha256.hex(),
@@ -157,7 +158,7 @@ def _add_path_to_errors(path: Path) -> Iterator[None]:
     """Add the file's path to errors that lack it."""
     try:
         yield
-    except (Corrupt, NewerFormat, DataDirInUse, NoSpace) as error:
+    except (Corrupt, NewerFormat, DataDirInUse) as error:
         if str(path) in error.message:
             raise
         raise type(error)(f"snapshot {path}: {error.message}") from None

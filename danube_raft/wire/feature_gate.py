@@ -18,6 +18,7 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, is_user_name
 from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix, key_size
 from danube_raft.wire.client import LARGE_REQUEST_BELOW_LEVEL, Request, parse_operation
+from danube_raft.wire.cluster_operations import QuotaSetOp
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import CompactOp, CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
@@ -28,6 +29,7 @@ from danube_raft.wire.limits import (
     LEVEL_2_MAX_NESTED_TXN_STEPS,
     LEVEL_2_MAX_TXN_DEPTH,
     LEVEL_4_MAX_NESTED_TXN_STEPS,
+    LEVEL_4_MAX_QUOTA_BYTES,
     MAX_INTEGER,
     MAX_KEY_BYTES,
 )
@@ -167,6 +169,11 @@ def _find_large_transactions(op: Operation[Any]) -> Iterator[str]:
             yield f"a range bound of more than {MAX_KEY_BYTES} bytes"
 
 
+def _find_large_quota(op: Operation[Any]) -> Iterator[str]:
+    if isinstance(op, QuotaSetOp) and op.quota_bytes > LEVEL_4_MAX_QUOTA_BYTES:
+        yield f"a quota above {LEVEL_4_MAX_QUOTA_BYTES >> 30} GiB"
+
+
 def _find_snapshot_permission(op: Operation[Any]) -> Iterator[str]:
     if isinstance(op, UserSetOp) and op.snapshot:
         yield "the snapshot permission"
@@ -192,4 +199,5 @@ _RULES: tuple[tuple[int, Rule], ...] = (
     (features.ETCD_COMPACTION, _find_etcd_compaction),
     (features.LARGE_TRANSACTIONS, _find_large_transactions),
     (features.SNAPSHOT_PERMISSION, _find_snapshot_permission),
+    (features.ETCD_QUOTA, _find_large_quota),
 )

@@ -64,5 +64,7 @@ COMMIT_OFFERS: Final = 4
 # Release 0.5.0.
 LOCK_KEY_COLLISIONS: Final = 5
 """A lock request cannot take over the waiter key of another lease."""
+ETCD_QUOTA: Final = 5
+"""The quota counts no more than etcd's database needs (`kv/state.py`), and may exceed `LEVEL_4_MAX_QUOTA_BYTES`."""
 LARGE_REQUESTS: Final = 5
 """Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""

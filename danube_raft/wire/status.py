@@ -210,6 +210,8 @@ class KvStatus(_SharedStatus, total=False):
     """The revision up to which the history has been compacted."""
     state_bytes: int
     """Size of the store as counted against its quota, in bytes."""
+    state_memory_bytes: int
+    """Size of the store in memory, as the sizing rule counts it, in bytes. Up to 0.4.0, `state_bytes` is this size."""
     quota_bytes: int
     """The cluster's quota, in bytes. Absent from nodes up to 0.3.0, whose quota is 2 GiB."""
     configured_quota_bytes: int
@@ -223,7 +225,7 @@ class KvStatus(_SharedStatus, total=False):
     low_memory: bool
     """Whether the store has reached `memory_capacity_bytes`, so that the node rejects writes that need more space."""
     memory_capacity_bytes: int
-    """Size of the largest store that fits in the memory of this node and of every voter, in bytes."""
+    """The `state_bytes` at which keys and values of the current sizes fill the memory of this node or of a voter."""
     memory_node_id: int
     """The ID of the node whose memory determines `memory_capacity_bytes`."""
     memory_limit_bytes: int

@@ -65,7 +65,7 @@ class _Meter:
         with PeakMemory(node) as memory:
             event()
         duration_s, writes = time.monotonic() - started_at, self.read_writes()
-        store_mib = self._nodes.status(node)["state_bytes"] / MIB
+        store_mib = self._nodes.status(node)["state_memory_bytes"] / MIB
         rule_mib = RULE_FACTOR * store_mib + RULE_OVERHEAD_MIB
         return (
             f"{name:10}{store_mib:7.0f}{memory.before_mib:8.0f}{memory.peak_mib:7.0f}"
@@ -100,7 +100,7 @@ def peak_memory(directory: Path, scale: Scale, selection: Selection) -> Iterator
 
 
 def _describe_size(nodes: LargeStore) -> str:
-    return f"store {nodes.status()['state_bytes'] / MIB:.0f} MiB, memory {pss_mib(nodes.node):.0f} MiB"
+    return f"store {nodes.status()['state_memory_bytes'] / MIB:.0f} MiB, memory {pss_mib(nodes.node):.0f} MiB"
 
 
 def _measure_events(nodes: LargeStore, shape: Shape, scale: Scale, selection: Selection) -> Iterator[str]:
@@ -173,7 +173,7 @@ def _fill_and_run_events(nodes: LargeStore, shape: Shape, selection: Selection) 
     # A full store rejects overwrites too, so make room for their history.
     folder_count = bulk_status["keys"] // FOLDER_KEYS
     room_bytes = 1.5 * LIMITED_HISTORY_BYTES
-    kept_folder_count = int(folder_count * (1 - room_bytes / bulk_status["state_bytes"]))
+    kept_folder_count = int(folder_count * (1 - room_bytes / bulk_status["state_memory_bytes"]))
     for folder in range(kept_folder_count, folder_count + 1):
         nodes.store.delete_prefix(folder_name(folder))
     nodes.compact()

@@ -9,7 +9,7 @@ from etcd_files import NAMES, EditableFile, extract_real_file, write_snapshot_fi
 from kv_driver import dump
 from kv_snapshots import encode_snapshot
 
-from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
@@ -177,15 +177,15 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
     assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16
 
 
-def test_file_over_quota_is_compacted_or_rejected_if_live_keys_do_not_fit(tmp_path):
+def test_file_that_exceeds_the_memory_loses_history_but_no_key(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
     for _ in range(40):
         file.put(b"/a", bytes(5_000))
-    machine = load_native_or_etcd_snapshot(file.save(), import_quota_bytes=100_000).machine
+    machine = load_native_or_etcd_snapshot(file.save(), max_state_bytes=100_000).machine
     assert 11 < machine.history.compaction_revision < machine.revision == 51
     assert (machine.state_bytes < 100_000, len(machine.history.records)) == (True, 123)
-    with pytest.raises(NoSpace, match="the quota is 50000"):
-        load_native_or_etcd_snapshot(file.path, import_quota_bytes=50_000)
+    history = load_native_or_etcd_snapshot(file.path, max_state_bytes=50_000).machine.history
+    assert (len(history.events), len(history.records)) == (0, 123)
 
 
 def test_non_etcd_database_and_newer_version_are_rejected(tmp_path):

@@ -249,7 +249,7 @@ def test_full_store_accepts_only_writes_that_free_space(store, monkeypatch):
     store.execute("put", "/a", b"1")
     store.execute("put_with_ttl", "/t", b"1", 50)
     store.execute("put", "/x", b"1")
-    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", store.machine.state_bytes)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", store.machine.quota_used_bytes)
     for op, *args in (
         ("put", "/a", b"2"), ("put_with_ttl", "/t", b"2", 5), ("compare_and_swap", "/a", b"1", b"2"),
         ("allocate_id", "c"),

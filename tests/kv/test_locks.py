@@ -63,7 +63,7 @@ def test_leases_are_listed_in_pages(store, monkeypatch):
 
 
 def test_leases_count_towards_state_size(store, monkeypatch):
-    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", store.machine.state_bytes + 1)
+    monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", store.machine.quota_used_bytes + 1)
     store.execute("lease_grant", 1_000)
     with pytest.raises(errors.NoSpace):
         store.execute("lease_grant", 1_000)

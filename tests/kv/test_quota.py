@@ -3,12 +3,13 @@
 import random
 
 import pytest
-from etcd_files import write_snapshot_file
+from etcd_files import EditableFile, write_snapshot_file
 from kv_driver import Driver, dump, request
 from kv_snapshots import encode_snapshot
 from seeds import series
 
 from danube_raft.errors import InvalidArgument, NoSpace
+from danube_raft.etcd_file import buckets
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
 from danube_raft.kv import limits
 from danube_raft.kv.relocation import relocate
@@ -34,7 +35,7 @@ def store_over_quota():
     "quota_bytes", [0, -1, MIN_QUOTA_BYTES - 1, MAX_QUOTA_BYTES + 1, True, 2.0 * MIB, "1GiB", None]
 )
 def test_quota_outside_the_range_is_rejected(quota_bytes):
-    with pytest.raises(InvalidArgument, match="from 1 MiB to 8 GiB"):
+    with pytest.raises(InvalidArgument, match="from 1 MiB to 1024 GiB"):
         request("quota_set", quota_bytes)
 
 
@@ -74,7 +75,7 @@ def test_random_quota_changes_lose_no_key_and_no_revision(seed):
             rng.choice(keys),
         )
         if action == "put":
-            value, is_full = b"%d" % step + VALUE, store.machine.state_bytes >= quota_bytes
+            value, is_full = b"%d" % step + VALUE, store.machine.quota_used_bytes >= quota_bytes
             assert store.result("put", key, value)[0] == (NoSpace.code if is_full else 0)
             values |= {} if is_full else {key: value}
             rejected_count += is_full
@@ -95,6 +96,54 @@ def test_random_quota_changes_lose_no_key_and_no_revision(seed):
     store.check_equal()
 
 
+def recount_used_bytes(machine):
+    history = machine.history
+    versions = [*history.records.values(), *(version for chain in history.chains.values() for version in chain)]
+    return sum(32 + len(key) + len(value or b"") for key, value, *_ in versions) + 24 * len(machine.leases)
+
+
+@pytest.mark.parametrize("seed", series(3, long=100))
+def test_quota_counts_less_than_the_items_of_etcd(tmp_path, seed):
+    rng, store = random.Random(seed), Driver()
+    for serial in range(1, 150):
+        key, machine = rng.choice("abcdef"), store.machine
+        operations = (
+            ("put", key, bytes(rng.choice((0, 0, 1, 200))), True),
+            ("delete", key),
+            ("lease_grant", 1_000),
+            ("compact", rng.randint(machine.history.compaction_revision, machine.revision)),
+        )
+        store.result(*rng.choices(operations, (8, 4, 1, 1))[0], client_id=1, serial=serial)
+        assert machine.quota_used_bytes == recount_used_bytes(machine) <= machine.state_bytes
+        if rng.random() < 0.1:
+            store.machine = restore([encode_snapshot(machine)])
+    store.check_equal()
+    file = EditableFile(write_snapshot_file(tmp_path, store.machine))
+    machine = load_native_or_etcd_snapshot(file.save()).machine
+    assert machine.quota_used_bytes == recount_used_bytes(machine)
+    items = [*file[buckets.KEYS].items(), *file[buckets.LEASES].items()]
+    leaf_element_bytes = 16
+    assert machine.quota_used_bytes < sum(leaf_element_bytes + len(key) + len(value) for key, value in items)
+
+
+def test_level_4_counts_the_size_in_memory_until_the_level_rises():
+    store = Driver(level=4)
+    store.execute("quota_set", MIB)
+    store.batch([request("put", f"/{number}", b"") for number in range(3_300)])
+    assert store.result("put", "/a", b"")[0] == NoSpace.code
+    store.execute("raise_feature_level", 5)
+    assert store.result("put", "/a", b"")[0] == 0
+
+
+@pytest.mark.parametrize(("quota_bytes", "expected_bytes"), [(MIB, 2 << 30), (4 << 30, 4 << 30)])
+def test_file_that_etcd_has_opened_keeps_only_a_raised_quota(tmp_path, quota_bytes, expected_bytes):
+    store = Driver()
+    store.execute("put", "/a", b"")
+    store.execute("quota_set", quota_bytes)
+    path = EditableFile(write_snapshot_file(tmp_path, store.machine)).save()
+    assert load_native_or_etcd_snapshot(path).machine.quota_bytes == expected_bytes
+
+
 def test_states_that_differ_only_in_quota_encode_differently():
     """A digest is the hash of the encoded state."""
     stores = Driver(), Driver()
@@ -112,10 +161,8 @@ def test_recovered_store_keeps_its_quota_and_all_keys():
 def test_etcd_format_keeps_the_quota_and_history_of_a_full_store(tmp_path, monkeypatch):
     machine = store_over_quota().machine
     monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", MIB)
-    for import_quota_bytes in (0, 2 * MIB):
-        loaded = load_native_or_etcd_snapshot(
-            write_snapshot_file(tmp_path, machine), import_quota_bytes=import_quota_bytes
-        )
+    for max_state_bytes in (MIB, 8 * MIB):
+        loaded = load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, machine), max_state_bytes=max_state_bytes)
         assert loaded.warnings == ()
         for part in ("quota", "records", "events", "revision"):
             assert dump(loaded.machine)[part] == dump(machine)[part]

@@ -14,13 +14,17 @@ def test_largest_store_follows_the_sizing_rule(limit_mib, store_mib):
 
 @pytest.mark.parametrize("quota_bytes", [MIB, 50 * MIB + 1, 8_192 * MIB])
 def test_advised_memory_fits_the_quota(quota_bytes):
-    assert budget.describe_oversized_quota(quota_bytes, budget.required_memory_bytes(quota_bytes), "RAM") is None
+    assert budget.describe_oversized_quota(quota_bytes, 0, budget.required_memory_bytes(quota_bytes), "RAM") is None
 
 
 def test_oversized_quota_names_the_limit_and_both_remedies():
-    text, advice = budget.describe_oversized_quota(2_048 * MIB, 400 * MIB, "cgroup")
+    text, advice = budget.describe_oversized_quota(2_048 * MIB, MIB, 400 * MIB, "cgroup")
     assert "limit of 400 MiB (cgroup)" in text
     assert advice == "give the node 3068 MiB of memory, or run `danube-raft quota set 142MiB`"
+
+
+def test_highest_quota_stands_for_none_and_is_never_oversized():
+    assert budget.describe_oversized_quota(1 << 40, 0, 400 * MIB, "cgroup") is None
 
 
 @pytest.mark.parametrize(("free_mib", "capacity_mib"), [(None, 1_320), (1_500, 1_320), (74, 110), (54, 90)])

@@ -67,7 +67,7 @@ class QuotaWorkload:
             self._send(node, AMPLE_QUOTA_BYTES + self._rng.randrange(AMPLE_QUOTA_BYTES))
         elif self._healed_at is None and self._rng.random() < 0.5:
             self._report_fact(QuotaLowered())
-            self._send(node, max(1, node.machine.state_bytes + self._rng.choice((-10_000, 0, 1, 500, 5_000))))
+            self._send(node, max(1, node.machine.quota_used_bytes + self._rng.choice((-2_000, 0, 1, 100, 1_000))))
 
     def _send(self, node, quota_bytes):
         self._request_count += 1

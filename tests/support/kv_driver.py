@@ -42,6 +42,7 @@ def dump(machine):
         "index": (machine.applied_index, machine.applied_term, machine.cluster_ms, machine.configuration),
         "origins": sorted(machine.origins.items()),
         "revision": (history.revision, history.compaction_revision, history.event_bytes, history.state_bytes),
+        "base_version_count": history.base_version_count,
         "reclaimable_bytes": history.reclaimable_bytes,
         "records": sorted(history.records.items()),
         "chains": sorted(history.chains.items()),

@@ -1162,7 +1162,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         and deletes continue.
 
         Args:
-            quota_bytes: The new quota, from 1 MiB to 8 GiB.
+            quota_bytes: The new quota, from 1 MiB to 1024 GiB. More than 8 GiB needs feature level 5.
 
         Returns:
             The new and the previous quota, and the size of the store at the change.

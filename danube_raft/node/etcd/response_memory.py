@@ -56,4 +56,4 @@ class ResponseMemory:
 
     def _on_status(self, reply: WireReply) -> None:
         if not reply[REPLY_STATUS]:
-            self._store_bytes = parse_status(reply)["state_bytes"]
+            self._store_bytes = parse_status(reply)["state_memory_bytes"]

@@ -38,7 +38,7 @@ from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.cluster_operations import LeadershipPollOp, SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
 from danube_raft.wire.codec import as_named_tuple
-from danube_raft.wire.limits import MAX_QUOTA_BYTES
+from danube_raft.wire.limits import LEVEL_4_MAX_QUOTA_BYTES
 
 MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
@@ -126,7 +126,7 @@ async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
 
 async def _await_snapshot_file(client: Client, index: int) -> Path:
     """Wait for a snapshot that includes the entry `index`, and return its file."""
-    timeout_s = client.link.config.snapshot_timeout_ms(MAX_QUOTA_BYTES) / 1_000
+    timeout_s = client.link.config.snapshot_timeout_ms(LEVEL_4_MAX_QUOTA_BYTES) / 1_000
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while True:

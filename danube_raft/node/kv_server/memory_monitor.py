@@ -27,6 +27,7 @@ from danube_raft.node.memory_budget import (
     describe_oversized_quota,
     largest_store_bytes,
     memory_capacity_bytes,
+    memory_per_quota_byte,
 )
 from danube_raft.node.readiness import describe_low_memory
 from danube_raft.node.system.allocator import trim_heap
@@ -62,7 +63,7 @@ class MemoryMonitor(Service):
     ) -> None:
         self.messages = {SpaceStatus: self._on_space_status}
         self.capacity_bytes = UNLIMITED_BYTES
-        """The size at which the store stops growing."""
+        """The size in memory at which the store stops growing."""
         self.write_window_bytes = UNLIMITED_BYTES
         """The size of this node's writes in flight up to which `check_growth` need not be called."""
         self._is_full = False
@@ -79,7 +80,7 @@ class MemoryMonitor(Service):
         self._space_status = SpaceStatus(low=False)
         self._limiting_node_id = 0
         self._last_report = MemoryCapacity(0, 0)
-        self._logged_quota_finding: tuple[str, str] | None = None
+        self._logged_quota_finding: str | None = None
         self._log_recovery_at = NEVER
 
     def start(self, now: int) -> None:
@@ -90,10 +91,16 @@ class MemoryMonitor(Service):
         """Whether jobs pin more than their allowance. A compaction would then free little, and pin more."""
         return self._jobs.pinned_bytes > self.capacity_bytes // PINNED_DIVISOR
 
+    @property
+    def _reported_capacity_bytes(self) -> int:
+        """The capacity as the quota would count it, because alerts compare it with the reported size of the store."""
+        machine = self._replica.machine
+        return max(1, int(self.capacity_bytes / memory_per_quota_byte(machine.quota_used_bytes, machine.state_bytes)))
+
     def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
         if self._replica.machine.state_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
-            raise NoSpace(describe_low_memory(self._limiting_node_id, self.capacity_bytes))
+            raise NoSpace(describe_low_memory(self._limiting_node_id, self._reported_capacity_bytes))
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
             raise NoSpace(
                 f"node {self._limiting_node_id} has too little free memory to replicate a write of this size: send "
@@ -157,24 +164,26 @@ class MemoryMonitor(Service):
 
     def _log_changes(self, now: int) -> None:
         if self._limit is not None:
-            finding = describe_oversized_quota(
-                self._replica.machine.quota_bytes, self._limit.limit_bytes, self._limit.source
-            )
+            machine = self._replica.machine
+            finding, remedy = describe_oversized_quota(
+                machine.quota_bytes, machine.state_bytes, self._limit.limit_bytes, self._limit.source
+            ) or (None, None)
             if finding is not None and finding != self._logged_quota_finding:
-                log.warning("%s; %s", *finding)
+                log.warning("%s; %s", finding, remedy)
             self._logged_quota_finding = finding
         if self._is_full:
             if self._log_recovery_at == NEVER:
-                log.warning("%s", describe_low_memory(self._limiting_node_id, self.capacity_bytes))
+                log.warning("%s", describe_low_memory(self._limiting_node_id, self._reported_capacity_bytes))
             self._log_recovery_at = now + RECOVERY_LOG_DELAY_MS
         elif now >= self._log_recovery_at:
             self._log_recovery_at = NEVER
-            log.info("there is enough memory again: the store can grow to %d MiB", self.capacity_bytes // MIB)
+            log.info("there is enough memory again: the store can grow to %d MiB", self._reported_capacity_bytes // MIB)
 
     def report(self) -> KvStatus:
         status: KvStatus = {"low_memory": self._is_full}
         if self.capacity_bytes != UNLIMITED_BYTES:
-            status["memory_capacity_bytes"], status["memory_node_id"] = self.capacity_bytes, self._limiting_node_id
+            status["memory_capacity_bytes"] = self._reported_capacity_bytes
+            status["memory_node_id"] = self._limiting_node_id
         if self._limit is not None:
             status["memory_limit_bytes"], status["memory_limit_source"] = self._limit.limit_bytes, self._limit.source
         return status

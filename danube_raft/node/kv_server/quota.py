@@ -7,6 +7,7 @@ The quota is replicated state, because every replica must reject the same writes
 - A stored quota changes only by `quota_set`, so a restart with an old configuration never undoes an admin's change.
 - The exception is a node with `set_quota_at_start`. It proposes `quota_set` if the first quota that it sees after a
   start differs from its setting. It never reacts to a later change, so nodes with different settings do not take turns.
+- Level 4 stores at most 8 GiB. A higher setting counts as 8 GiB there, and the rise of the level counts as a start.
 - A node whose setting differs from the quota warns once per start, and again after each change of the quota.
 
 The quota never triggers a compaction, so lowering it discards neither keys nor history.
@@ -18,6 +19,7 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.kv.machine import Machine
+from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -50,6 +52,7 @@ class QuotaService(Service):
         self._admission = admission
         self._write_service = write_service
         self._configured_quota_bytes = replica.config.quota_bytes
+        """The setting, as far as the feature level allows it."""
         self._must_set_quota = replica.config.set_quota_at_start
         """Whether the setting has yet to be the cluster's quota since this start."""
         self._next_proposal_at = 0
@@ -59,7 +62,7 @@ class QuotaService(Service):
     def read_quota(self, _request: ClientRequest) -> tuple[QuotaResult, int]:
         """Return the result of `quota`, and its cost in work units."""
         machine = self._replica.machine
-        return QuotaResult(machine.quota_bytes, machine.state_bytes), 1
+        return QuotaResult(machine.quota_bytes, machine.quota_used_bytes), 1
 
     def start(self, now: int) -> None:  # noqa: ARG002
         if self._configured_quota_bytes:
@@ -77,6 +80,9 @@ class QuotaService(Service):
         # A node that still replays its log sees quotas that have since been replaced.
         if not self._admission.caught_up or not self._replica.role.is_member:
             return
+        config = self._replica.config
+        if (quota_bytes := clamp_quota(config.quota_bytes, machine.feature_level)) != self._configured_quota_bytes:
+            self._configured_quota_bytes, self._must_set_quota = quota_bytes, config.set_quota_at_start
         self._must_set_quota &= machine.stored_quota_bytes != self._configured_quota_bytes
         if should_init_quota(machine, self._configured_quota_bytes):
             self._propose(QuotaInitOp(self._configured_quota_bytes), now)

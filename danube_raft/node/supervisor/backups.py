@@ -200,7 +200,7 @@ class BackupScheduler:
     def _take_snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
         self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
-        state_bytes = self._view.report(KV).get("state_bytes", 0)
+        state_bytes = self._view.report(KV).get("state_memory_bytes", 0)
         deadline = time.monotonic() + self._config.snapshot_timeout_ms(state_bytes) / 1_000
         result = self._request(SnapshotTakeOp())
         snapshot_poll_request = SnapshotTakeOp(index=result.requested_index)

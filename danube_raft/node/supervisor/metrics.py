@@ -57,9 +57,10 @@ GAUGES = {
             "1 if history_max_bytes has made this node compact history that a retention setting covers, otherwise 0."
         ),
         "state_bytes": "Size of the store as counted against its quota, in bytes.",
+        "state_memory_bytes": "Size of the store in memory, as the sizing rule counts it, in bytes.",
         "quota_bytes": "Quota of the store, in bytes.",
         "memory_limit_bytes": "Memory limit of this node, in bytes.",
-        "memory_capacity_bytes": "Size of the largest store that fits in the memory of every voter, in bytes.",
+        "memory_capacity_bytes": "Store size at which keys of the current sizes fill a voter's memory, in bytes.",
         "low_memory": "1 if this node rejects writes that need more space for lack of memory, otherwise 0.",
         "snapshot_index": "Index of the last log entry included in this node's latest snapshot.",
         "snapshot_bytes": "Size of this node's latest snapshot file, in bytes.",

@@ -431,7 +431,7 @@ class Supervisor:
     def _stop_children_in_order(self) -> None:
         """Stop the kv-server first, because it needs the other processes to finish requests and transfer leadership."""
         # The kernel's time to release the memory of an exiting process grows with that memory.
-        state_bytes = self._view.report(KV).get("state_bytes", 0)
+        state_bytes = self._view.report(KV).get("state_memory_bytes", 0)
         deadline = monotonic_ms() + scale_snapshot_limit(self._config.stop_timeout_ms, state_bytes)
         for child in reversed(self._children):
             child.stop()

@@ -62,7 +62,12 @@ def test_quota_beyond_the_memory_is_set_with_a_warning(tmp_path, run):
 
 @pytest.mark.parametrize(
     ("size", "cause"),
-    [("4", "is 4 bytes"), ("9GiB", "expected 1MiB to 8GiB"), ("4G", "ambiguous unit"), ("much", "expected a size")],
+    [
+        ("4", "is 4 bytes"),
+        ("1025GiB", "expected 1MiB to 1024GiB"),
+        ("4G", "ambiguous unit"),
+        ("much", "expected a size"),
+    ],
 )
 def test_invalid_size_is_a_usage_error(run, size, cause):
     result = run("quota", "set", size)
@@ -70,13 +75,13 @@ def test_invalid_size_is_a_usage_error(run, size, cause):
     assert cause in result.err
 
 
-def test_etcd_data_over_the_default_quota_needs_the_setting(tmp_path, monkeypatch):
+def test_etcd_data_over_the_quota_is_recovered_as_a_full_store(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "DEFAULT_QUOTA_BYTES", MIB)
     file = EditableFile(extract_real_file(tmp_path))
     for number in range(3):
         file.put(b"/large/%d" % number, VALUE.encode())
     path = file.save()
-    with pytest.raises(NoSpace, match="specify a larger `quota_bytes`"):
-        read_snapshot(path)
+    state = read_snapshot(path)
+    assert (state.machine.history.compaction_revision, "the store is full" in str(state.describe())) == (4, True)
     machine = read_snapshot(path, configured_quota_bytes=2 * MIB).machine
     assert (machine.quota_bytes, machine.is_full, machine.history.count("/large/", "/large0")) == (2 * MIB, False, 3)

@@ -57,6 +57,15 @@ def problems_and_warnings(survey):
     return [finding for finding in checks.run_checks(survey) if finding.level in (checks.PROBLEM, checks.WARNING)]
 
 
+@pytest.mark.parametrize(("store_mib", "advises_quota"), [(10, True), (150, False)])
+def test_oversized_quota_is_reported_once_with_safe_advice(healthy_survey, store_mib, advises_quota):
+    for node, limit_mib in zip(healthy_survey.nodes, (500, 400, 500), strict=True):
+        node.status |= {"memory_limit_bytes": limit_mib << 20, "state_memory_bytes": store_mib << 20}
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert re.search(r"host2.*limit of 400 MiB.*host1.*host3", finding.text)
+    assert ("quota set 142MiB" in str(finding)) == advises_quota
+
+
 def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
     assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [

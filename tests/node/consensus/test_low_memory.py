@@ -71,6 +71,18 @@ def test_smallest_follower_limits_the_writes_of_every_node():
         assert cluster.call(node, "get", "/fill/0")[0] == 0
 
 
+@pytest.mark.slow
+def test_small_keys_fill_the_memory_at_the_reported_capacity():
+    cluster, leader, _, _ = start_cluster()
+    for number in range(70):
+        puts = [("put", f"/{number}/{index}", b"") for index in range(100)]
+        status = cluster.call(leader, "txn", (), puts, ())[0]
+    report = leader.kv_status()
+    assert status == NoSpace.code
+    assert CAPACITY_BYTES <= report["state_memory_bytes"] < MAX_STORE_BYTES
+    assert report["memory_capacity_bytes"] <= report["state_bytes"] < CAPACITY_BYTES / 4
+
+
 def test_backup_lease_is_granted_near_and_at_the_capacity():
     cluster, leader, _, other_node = start_cluster()
 

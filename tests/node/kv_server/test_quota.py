@@ -107,6 +107,20 @@ def test_set_quota_at_start_replaces_the_quota_only_once(tmp_path, stored_bytes)
     assert node.machine.quota_bytes == 9 * MIB
 
 
+def test_quota_above_8_gib_waits_for_level_5(tmp_path):
+    node = Member(tmp_path, 16 << 30, set_quota_at_start=True)
+    node.write("raise_feature_level", 4)
+    for _ in range(2):
+        node.commit_proposals()
+    assert node.machine.quota_bytes == 8 << 30
+    node.send_and_run("quota_set", 1, 9 << 30)
+    assert node.replies(1)[0][0] == ProtocolVersion.code
+    node.write("raise_feature_level", 5)
+    node.advance(MAX_REQUEST_DURATION_MS)
+    node.commit_proposals()
+    assert node.machine.quota_bytes == 16 << 30
+
+
 def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
     node = Member(tmp_path, 0)
     node.write("raise_feature_level", 4)
@@ -116,7 +130,7 @@ def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
     assert not quota_warnings(caplog)
 
 
-@pytest.mark.parametrize("value", ["1", "1023KiB", "8193MiB", "-1"])
+@pytest.mark.parametrize("value", ["1", "1023KiB", "1025GiB", "-1"])
 def test_setting_outside_the_range_is_rejected(value):
     with pytest.raises(ConfigInvalid, match="quota_bytes"):
         load(None, {"quota_bytes": value})

@@ -46,7 +46,7 @@ def test_stop_timeout_grows_with_a_state_above_2_gib(monkeypatch, state_gib, tim
     timeouts_s = []
     instance = SimpleNamespace(
         _config=Config(),
-        _view=SimpleNamespace(report=lambda _: {"state_bytes": state_gib << 30}),
+        _view=SimpleNamespace(report=lambda _: {"state_memory_bytes": state_gib << 30}),
         _children=[SimpleNamespace(stop=lambda: None, process=SimpleNamespace(wait=timeouts_s.append))],
         _kill_children=lambda: None,
     )

@@ -25,7 +25,7 @@ def check_quota(committed_entries):
     """Returns coverage counts. The log must contain no alarm, because an alarm also causes NoSpace."""
     machine, stored_quota_bytes, applied_requests, counts = Machine(), None, set(), Counter()
     for entry in committed_entries:
-        is_full = machine.state_bytes >= (stored_quota_bytes or DEFAULT_QUOTA_BYTES)
+        is_full = machine.quota_used_bytes >= (stored_quota_bytes or DEFAULT_QUOTA_BYTES)
         previous_history = _describe_history(machine)
         results = machine.apply(entry)
         if entry.kind != KIND_BATCH or results is None:

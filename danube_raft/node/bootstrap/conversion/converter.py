@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from danube_raft import errors
 from danube_raft.config import MIB
-from danube_raft.errors import ConfigInvalid, DiskFull, NoSpace, OutOfMemory
+from danube_raft.errors import ConfigInvalid, DiskFull, OutOfMemory
 from danube_raft.etcd_file.reader import NO_CHECKSUM_WARNING, EtcdFile, read_etcd_file
-from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
+from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.bootstrap.conversion.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
 from danube_raft.node.system.child_process import PROGRESS, WARNING
@@ -24,7 +24,6 @@ from danube_raft.offline.state_time import StateTime
 from danube_raft.storage.data_dir import SavedIdentity
 from danube_raft.storage.files import DISK, convert_os_errors, sync_directory
 from danube_raft.storage.recovery import LogPosition
-from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 MAX_LISTED_UNSUPPORTED_ITEMS = 10
 
@@ -71,7 +70,13 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
         if warning != NO_CHECKSUM_WARNING:
             report(WARNING, warning)
     report(PROGRESS, f"writing {len(machine.history.records)} keys")
-    machine.stored_quota_bytes = task.quota_bytes or machine.stored_quota_bytes
+    machine.stored_quota_bytes = clamp_quota(task.quota_bytes or machine.stored_quota_bytes, task.feature_level)
+    if machine.is_full:
+        report(
+            WARNING,
+            f"etcd's data has {machine.quota_used_bytes} bytes and exceeds the quota of {machine.quota_bytes} bytes, "
+            "so writes that need space will fail: delete keys and compact the history, or raise the quota",
+        )
     machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
     store_path = Path(task.store_path)
@@ -86,33 +91,16 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
 
 
 def _read_database(task: ConversionTask, report: ReportEvent) -> EtcdFile:
-    """Read the state, with as much of its history as the quota and every member's memory can hold."""
+    """Read the state, with as much of its history as every member's memory can hold."""
     path = Path(task.database_path)
-    quota_bytes = task.quota_bytes or DEFAULT_QUOTA_BYTES
     capacity_bytes = largest_store_bytes(task.memory_limit[0])
-    report_percent = partial(report_percent_read, report)
     try:
         with convert_os_errors(path, "read"), path.open("rb") as file:
-            import_quota_bytes = capacity_bytes if capacity_bytes < quota_bytes else task.quota_bytes
-            return read_etcd_file(file.fileno(), report_percent, import_quota_bytes, task.feature_level)
-    except NoSpace as error:
-        if capacity_bytes < quota_bytes:
-            raise _memory_error(task, error.details) from None
-        raise ConfigInvalid(
-            f"etcd's keys and leases need {error.details} bytes without their history, which exceeds the quota. Raise "
-            f"quota_bytes (etcd's --quota-backend-bytes) on all nodes, up to {MAX_QUOTA_BYTES >> 30} GiB, or delete "
-            "keys in etcd"
-        ) from None
+            return read_etcd_file(
+                file.fileno(), partial(report_percent_read, report), capacity_bytes, task.feature_level
+            )
     except (errors.Corrupt, errors.NewerFormat) as error:
         raise type(error)(f"cannot read {path}: {error.message}") from None
-
-
-def _memory_error(task: ConversionTask, state_bytes: int) -> OutOfMemory:
-    limit_bytes, member_name = task.memory_limit
-    return OutOfMemory(
-        f"etcd's data needs {required_memory_bytes(state_bytes) // MIB} MiB of memory, but member {member_name} has a "
-        f"limit of {limit_bytes // MIB} MiB. Give every node that much memory, or delete keys in etcd"
-    )
 
 
 def _check_can_serve(task: ConversionTask, etcd_file: EtcdFile) -> None:
@@ -128,13 +116,18 @@ def _check_can_serve(task: ConversionTask, etcd_file: EtcdFile) -> None:
             f"etcd has authentication enabled, but other hosts could reach member {task.exposed_member_name} without a "
             "credential. Set cluster_key_file on all nodes (see `danube-raft key new`), and remove `insecure`"
         )
-    if machine.state_bytes > largest_store_bytes(task.memory_limit[0]):
-        raise _memory_error(task, machine.state_bytes)
+    limit_bytes, member_name = task.memory_limit
+    if machine.state_bytes >= largest_store_bytes(limit_bytes):
+        raise OutOfMemory(
+            f"etcd's data needs {required_memory_bytes(machine.state_bytes + 1) // MIB} MiB of memory, but member "
+            f"{member_name} has a limit of {limit_bytes // MIB} MiB. Give every node that much memory, or delete keys "
+            "in etcd"
+        )
     spare_bytes, member_name = task.spare_disk
-    if machine.state_bytes > spare_bytes:
+    if machine.quota_used_bytes > spare_bytes:
         raise DiskFull(
             f"member {member_name} has too little disk space for the converted data and the reserve of "
-            f"low_space_bytes. Free at least {-((spare_bytes - machine.state_bytes) // MIB)} MiB there"
+            f"low_space_bytes. Free at least {-((spare_bytes - machine.quota_used_bytes) // MIB)} MiB there"
         )
 
 

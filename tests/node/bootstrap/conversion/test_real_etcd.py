@@ -319,10 +319,11 @@ def test_limit_of_one_member_fails_all_and_changes_nothing(tmp_path):
             for host in hosts:
                 host.await_rejection(message, exit_code)
             assert hosts.hash_files() == files
+        # A low quota rejects nothing but writes, as in etcd.
         hosts.start(*DANUBE_RAFT, ETCD_QUOTA_BACKEND_BYTES=str(1 << 20))
-        for host in hosts:
-            host.await_rejection("exceeds the quota")
-        assert hosts.hash_files() == files
+        assert hosts[0].call("kv/range", key=encode("key"), range_end=encode("kez"), count_only=True)["count"] == "3"
+        assert "database space exceeded" in hosts[0].request("kv/put", key=encode("more"))["message"]
+        assert "exceeds the quota" in hosts[0].log + hosts[1].log
 
 
 def test_conversion_keeps_password_and_extends_start_timeout(tmp_path):
