@@ -129,6 +129,8 @@ pub(crate) struct ErrorResponse {
     pub details: Value,
 }
 
+pub(crate) const REQUEST_TOO_LARGE: u64 = 4;
+pub(crate) const TOO_MANY_OPERATIONS: u64 = 5;
 pub(crate) const FUTURE_REVISION: u64 = 8;
 /// The cluster ID in the request differs from the node's.
 pub(crate) const CLUSTER_ID_MISMATCH: u64 = 18;

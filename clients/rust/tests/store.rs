@@ -114,3 +114,40 @@ async fn invalid_requests_fail_with_specific_reasons() {
     let lease_and_ttl = store.put("/k", "1").ttl(Duration::from_secs(1)).lease(7).await;
     assert_eq!(lease_and_ttl.unwrap_err().reason(), Some(Reason::InvalidArgument));
 }
+
+#[tokio::test]
+async fn largest_value_and_revision_reach_reads_and_watches() {
+    // The long series has the real sizes.
+    let is_long_run = std::env::var("SEEDS").is_ok();
+    let (max_bytes, step_count) = if is_long_run {
+        (32 << 20, 100_000)
+    } else {
+        (3 << 20, 2_000)
+    };
+    let options = [
+        format!("--max-request-bytes={max_bytes}"),
+        format!("--max-txn-ops={step_count}"),
+    ];
+    let cluster = Cluster::start_with(1, &[&options[0], &options[1]]);
+    let store = cluster.client();
+    for (key_count, value_bytes) in [(1, max_bytes - 100), (step_count, max_bytes / step_count - 30)] {
+        let prefix = format!("/{key_count:06}/");
+        let mut changes = store.watch(&prefix).with_previous().await.unwrap();
+        for round in 0..2 {
+            let value = vec![round; value_bytes];
+            let puts = (0..key_count).map(|number| Step::put(&format!("{prefix}{number}"), value.clone()));
+            store.transact(&Transaction::when([]).then(puts)).await.unwrap();
+            for _ in 0..key_count {
+                let event = changes.next().await.unwrap().unwrap();
+                assert!(event.record.value == value);
+                assert_eq!(
+                    event.previous.map(|record| record.value.len()),
+                    (round > 0).then_some(value_bytes)
+                );
+            }
+        }
+        assert_eq!(store.range(&prefix).await.unwrap().records.len(), key_count);
+    }
+    let error = store.put("/k", vec![0; max_bytes]).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::RequestTooLarge));
+}

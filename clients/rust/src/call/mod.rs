@@ -16,13 +16,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rmpv::Value;
 use tokio::time::Instant;
 
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
+use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response, MAX_REQUEST_BYTES};
+use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
+use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
 
 /// A request fails over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,6 +82,15 @@ impl Request {
 
     fn has_side_effect(&self) -> bool {
         self.is_write() || matches!(self.op, "change_members" | "lock" | "lease_keep_alive")
+    }
+
+    /// The length of a transaction's longest list of conditions or steps, or 0 for another request.
+    fn txn_op_count(&self) -> usize {
+        if !matches!(self.op, "txn" | "read_txn") {
+            return 0;
+        }
+        let lists = self.arguments.iter().filter_map(Value::as_array);
+        lists.map(Vec::len).max().unwrap_or(0)
     }
 
     /// Whether the request queries the node itself, regardless of its cluster.
@@ -160,6 +172,12 @@ pub(crate) struct Call<'a> {
     /// The message of the last connection failure.
     connection_error: String,
     error: Option<Error>,
+    /// The size of the request when it was last encoded.
+    request_bytes: usize,
+    /// The IDs of the attempts that only query a node's limits.
+    limit_query_ids: Vec<u64>,
+    /// The endpoint that has just reported limits within which the request fits.
+    admitting_endpoint_index: Option<usize>,
 }
 
 impl<'a> Call<'a> {
@@ -210,6 +228,9 @@ impl<'a> Call<'a> {
             auth_error: String::new(),
             connection_error: String::new(),
             error: None,
+            request_bytes: 0,
+            limit_query_ids: Vec::new(),
+            admitting_endpoint_index: None,
             cluster_id: request.cluster_id,
             request,
         }
@@ -252,7 +273,16 @@ impl<'a> Call<'a> {
             }
         };
         self.current_attempt_id = self.session.request_id();
-        let body = self.encode_attempt(now)?;
+        let mut body = self.encode_attempt(now)?;
+        if self.is_large() && self.admitting_endpoint_index.take() != Some(self.endpoint_index) {
+            self.limit_query_ids.push(self.current_attempt_id);
+            let header = Header {
+                id: self.current_attempt_id,
+                ..Header::default()
+            };
+            body = Vec::new();
+            encode(&mut body, "status", &header, &[]);
+        }
         Ok(Some(Attempt {
             id: self.current_attempt_id,
             endpoint,
@@ -265,10 +295,52 @@ impl<'a> Call<'a> {
     /// Records that the current attempt was sent.
     pub fn on_sent(&mut self, now: Instant) {
         self.attempts.push((self.current_attempt_id, self.endpoint_index));
-        self.unsettled_attempt_ids.push(self.current_attempt_id);
-        self.wait_until = self
-            .deadline
-            .min(now.max(self.lock_wait_deadline) + self.attempt_timeout);
+        let mut timeout = self.attempt_timeout;
+        if !self.limit_query_ids.contains(&self.current_attempt_id) {
+            self.unsettled_attempt_ids.push(self.current_attempt_id);
+            timeout = self.response_timeout(now);
+        }
+        self.wait_until = self.deadline.min(now.max(self.lock_wait_deadline) + timeout);
+    }
+
+    /// Whether the request exceeds the default limits. Each attempt then first queries the limits of its node, because
+    /// a node cannot respond to a frame that it does not accept. Limits may differ, so one rejection is not final.
+    fn is_large(&self) -> bool {
+        self.request_bytes > DEFAULT_MAX_REQUEST_BYTES || self.request.txn_op_count() > DEFAULT_MAX_TXN_OPS
+    }
+
+    /// A large request can take seconds, and each retry would add as much work. Its node has just responded.
+    fn response_timeout(&self, now: Instant) -> Duration {
+        if !self.is_large() {
+            return self.attempt_timeout;
+        }
+        let remaining_time = self.deadline.saturating_duration_since(now);
+        self.attempt_timeout.max(remaining_time.min(MAX_SERVER_TIMEOUT) / 2)
+    }
+
+    /// Sends a large request to the node that has reported its limits, or rejects the attempt on the node's behalf.
+    fn on_node_limits(&mut self, node_status: &Value, now: Instant) -> Result<()> {
+        let read_limit = |name: &str| usize::try_from(node_status[name].as_u64()?).ok();
+        let max_bytes = read_limit("max_request_bytes").unwrap_or(DEFAULT_MAX_REQUEST_BYTES);
+        let max_txn_ops = read_limit("max_txn_ops").unwrap_or(DEFAULT_MAX_TXN_OPS);
+        let (size, op_count) = (self.request_bytes, self.request.txn_op_count());
+        let (status, message) = if size > max_bytes {
+            let cause = format!("{size} bytes, and the node's max_request_bytes is {max_bytes}");
+            (REQUEST_TOO_LARGE, format!("the request is too large: {cause}"))
+        } else if op_count > max_txn_ops {
+            let cause = format!("{op_count} conditions or steps, and the node's max_txn_ops is {max_txn_ops}");
+            (TOO_MANY_OPERATIONS, format!("the transaction has {cause}"))
+        } else {
+            self.admitting_endpoint_index = Some(self.endpoint_index);
+            self.schedule_retry(now);
+            return Ok(());
+        };
+        let error_response = ErrorResponse {
+            status,
+            message,
+            details: Value::Nil,
+        };
+        self.on_error_response(self.current_attempt_id, error_response, now)
     }
 
     /// Records that the current attempt was withdrawn at `send_deadline`. The request fails over, because the node may
@@ -310,6 +382,12 @@ impl<'a> Call<'a> {
         };
         self.endpoints.mark_up(endpoint_index);
         let error_response = match response.result {
+            Ok(mut result) if self.limit_query_ids.contains(&response.id) => {
+                if response.id == self.current_attempt_id {
+                    self.on_node_limits(&result.next(), now)?;
+                }
+                return Ok(None);
+            }
             Ok(result) => {
                 self.check_cluster_unchanged(response.cluster_id)?;
                 self.endpoints.prefer(endpoint_index);
@@ -392,7 +470,7 @@ impl<'a> Call<'a> {
         let timeout_max = if self.write.is_some() {
             MAX_SERVER_TIMEOUT
         } else {
-            self.attempt_timeout + lock_wait
+            self.response_timeout(now) + lock_wait
         };
         let mut remaining_time = (self.deadline - now).min(timeout_max);
         if self.request.op == "delete_prefix" {
@@ -425,6 +503,7 @@ impl<'a> Call<'a> {
         };
         let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(&arguments));
         encode(&mut body, self.request.op, &header, &arguments);
+        self.request_bytes = body.len();
         if body.len() <= MAX_REQUEST_BYTES {
             return Ok(body);
         }
@@ -453,15 +532,17 @@ impl<'a> Call<'a> {
                 self.attempt_timeout = DELETE_PROGRESS_INTERVAL + ATTEMPT_TIMEOUT;
             }
         }
-        if self.write.is_some() && error_response.applies_to_all_attempts() {
+        let status = error_response.status;
+        let is_node_limit = matches!(status, REQUEST_TOO_LARGE | TOO_MANY_OPERATIONS) && self.is_large();
+        if self.write.is_some() && error_response.applies_to_all_attempts() && !is_node_limit {
             self.unsettled_attempt_ids.clear();
         }
         if id != self.current_attempt_id {
             return Ok(());
         }
-        let status = error_response.status;
-        let is_node_local =
-            error_response.is_node_local() || (status == FUTURE_REVISION && !self.request.has_side_effect());
+        let is_node_local = is_node_limit
+            || error_response.is_node_local()
+            || (status == FUTURE_REVISION && !self.request.has_side_effect());
         let is_transient = error_response.is_transient();
         let error = error_response.into_error();
         self.error = Some(error.clone());

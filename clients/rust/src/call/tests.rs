@@ -100,6 +100,22 @@ impl Harness {
         self.call.receive(response, self.now)
     }
 
+    /// Responds to the query that is due. A node of an earlier release reports no limits.
+    fn report_limits(&mut self, max_request_bytes: Option<usize>) -> Result<()> {
+        let query = self.send();
+        assert_eq!(query.fields[1].as_str(), Some("status"));
+        let limits = max_request_bytes.map(|limit| ("max_request_bytes".into(), limit.into()));
+        let response = Response {
+            id: query.id,
+            cluster_id: CLUSTER_ID,
+            revision: 4,
+            result: Ok(Fields::from_values(vec![Value::Map(limits.into_iter().collect())])),
+            size: 1,
+        };
+        assert!(self.call.receive(response, self.now)?.is_none());
+        Ok(())
+    }
+
     fn reject(&mut self, id: u64, status: u64) -> Result<()> {
         self.reject_with(id, status, Value::Nil, 4)
     }
@@ -556,10 +572,40 @@ fn write_is_never_retried_in_another_cluster() {
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
 }
 
+fn start_large_put() -> Harness {
+    let mut put = request("put", 5_000);
+    put.arguments[1] = Value::Binary(vec![0; DEFAULT_MAX_REQUEST_BYTES]);
+    start_call_in(leak(Session::new()), "a:1,b:2", put)
+}
+
+#[test]
+fn large_request_is_not_sent_to_nodes_with_default_limits() {
+    let mut harness = start_large_put();
+    harness.report_limits(None).unwrap();
+    let error = harness.report_limits(Some(DEFAULT_MAX_REQUEST_BYTES)).unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::RequestTooLarge));
+
+    let mut txn = request("txn", 5_000);
+    txn.arguments = vec![Value::Array(vec![Value::Nil; DEFAULT_MAX_TXN_OPS + 1])];
+    let error = start_call_in(leak(Session::new()), "a:1", txn).report_limits(None);
+    assert_eq!(error.unwrap_err().reason(), Some(Reason::TooManyOperations));
+}
+
+#[test]
+fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
+    let mut harness = start_large_put();
+    harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
+    assert_eq!(harness.send().fields[1].as_str(), Some("put"));
+    harness.wait();
+    assert_eq!(harness.elapsed(), ms(2_500));
+    harness.report_limits(None).unwrap();
+    assert!(is_uncertain(&harness.run_until_error()));
+}
+
 #[test]
 fn oversized_retry_of_a_sent_write_is_uncertain() {
     let session = leak(Session::new());
-    while session.request_id() < 126 {}
+    while session.request_id() < 125 {}
     let mut put = request("put", 5_000);
     put.arguments[1] = Value::Binary(vec![0; 70_000]);
     let mut sample_body = Vec::new();
@@ -572,6 +618,7 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
     encode(&mut sample_body, "put", &header, &put.arguments);
     put.arguments[1] = Value::Binary(vec![0; MAX_REQUEST_BYTES - (sample_body.len() - 70_000)]);
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
+    harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     harness.send();
     assert!(is_uncertain(&harness.run_until_error()));
     let error = start_call_in(session, "a:1,b:2", put)

@@ -41,6 +41,9 @@ const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// The watch fails over if a progress request gets no response within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// A large event can take longer than that to arrive, and a new stream would start its transfer again. So the timeout
+/// doubles up to this limit whenever it passes although the node has announced more revisions.
+const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The initial delay before trying the next endpoint. It doubles until a node responds.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
@@ -220,6 +223,7 @@ async fn start_watch(
         is_connected_to_node: true,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
+        transfer_timeout: PROGRESS_TIMEOUT,
     };
     tokio::spawn(task.run());
     Ok(Watch {
@@ -426,6 +430,8 @@ struct WatchTask {
     failover_count: usize,
     /// The timeout for the next connection attempt.
     connect_timeout: Duration,
+    /// See `MAX_TRANSFER_TIMEOUT`.
+    transfer_timeout: Duration,
 }
 
 /// The reason why a watch leaves a node.
@@ -555,6 +561,7 @@ impl WatchTask {
         let mut progress_requested_at = Instant::now();
         // When the oldest request without a response was sent.
         let mut unanswered_since = Some(progress_requested_at);
+        let mut is_awaiting_events = false;
         loop {
             if self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2) && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
@@ -566,6 +573,11 @@ impl WatchTask {
                 } else {
                     PROGRESS_REQUEST_INTERVAL
                 };
+            let timeout = if is_awaiting_events {
+                self.transfer_timeout
+            } else {
+                PROGRESS_TIMEOUT
+            };
             tokio::select! {
                 // After a process pause, check for a pending response before checking the timeout.
                 biased;
@@ -576,9 +588,15 @@ impl WatchTask {
                         Notification::Sent(_) => continue,
                         Notification::Lost(..) => return DisconnectReason::Lost,
                     };
+                    let (node_revision, credit_bytes) = (response.revision, node_watch.credit_bytes);
                     if let Err(disconnect_reason) = self.receive(node_watch, response).await {
                         return disconnect_reason;
                     }
+                    let has_events = node_watch.credit_bytes < credit_bytes;
+                    if has_events {
+                        self.transfer_timeout = PROGRESS_TIMEOUT;
+                    }
+                    is_awaiting_events = !has_events && self.position.next_revision <= node_revision;
                     unanswered_since = None;
                 }
                 () = self.shared.task_wakeup.notified() => {}
@@ -591,7 +609,10 @@ impl WatchTask {
                     }
                     self.maybe_discover_members();
                 }
-                () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + PROGRESS_TIMEOUT) => {
+                () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout) => {
+                    if is_awaiting_events {
+                        self.transfer_timeout = MAX_TRANSFER_TIMEOUT.min(2 * timeout);
+                    }
                     return DisconnectReason::Lost;
                 }
             }

@@ -157,6 +157,7 @@ fn watch_task(store: &Client) -> WatchTask {
         is_connected_to_node: true,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
+        transfer_timeout: PROGRESS_TIMEOUT,
     }
 }
 

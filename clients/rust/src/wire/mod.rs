@@ -11,8 +11,12 @@ use crate::error::{Error, ErrorResponse, Result};
 
 const PROTOCOL_VERSION: u64 = 1;
 
+// The defaults of a node's settings `max_request_bytes` and `max_txn_ops`, and the limits of a node that reports none.
+pub(crate) const DEFAULT_MAX_REQUEST_BYTES: usize = 1_572_864;
+pub(crate) const DEFAULT_MAX_TXN_OPS: usize = 128;
+
 // Limits that every node enforces.
-pub(crate) const MAX_REQUEST_BYTES: usize = 1_572_864;
+pub(crate) const MAX_REQUEST_BYTES: usize = 32 << 20;
 pub(crate) const MAX_FRAME_REQUESTS: usize = 1_000;
 pub(crate) const MAX_FRAME_BYTES: usize = 1 << 20;
 /// A session spans fewer serials than this.

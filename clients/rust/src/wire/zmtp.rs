@@ -21,8 +21,8 @@ const MECHANISM_RANGE: std::ops::Range<usize> = 12..32;
 const LONG_FRAME_FLAG: u8 = 2;
 const COMMAND_FLAG: u8 = 4;
 const NOT_A_NODE_MESSAGE: &str = "the peer is not a danube-raft node";
-/// The maximum accepted frame size. Nodes never send frames this large.
-const MAX_FRAME_BYTES: u64 = 64 << 20;
+/// The maximum accepted frame size. An event with two values of the largest size has half as much.
+const MAX_FRAME_BYTES: u64 = 128 << 20;
 
 /// The client's socket properties: the socket type and an empty identity.
 const SOCKET_PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
