@@ -5,7 +5,7 @@ import json
 from wsproto import events
 from wsproto.connection import CLIENT, Connection
 
-from tests.etcd.calls import _connect, _mask_cluster_fields, _to_json
+from tests.etcd.calls import _mask_cluster_fields, _to_json, connect
 
 UPGRADE_HEADERS = {
     "Host": "localhost",
@@ -26,7 +26,7 @@ class WebSocket:
     """A connection after the response to its handshake. `address` is as in `calls.py`."""
 
     def __init__(self, address, path="/v3/watch", headers=None):
-        self.socket = _connect(address)
+        self.socket = connect(address)
         self.socket.sendall(upgrade_request(path, headers))
         data = b""
         while b"\r\n\r\n" not in data:
