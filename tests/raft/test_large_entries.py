@@ -7,14 +7,20 @@ from tests.raft.cluster import Cluster, cluster_with_leader
 LARGE_PAYLOAD = bytes(8 * MIB)
 
 
-def test_large_entry_is_sent_once_to_a_peer_that_is_slow_to_acknowledge():
+def test_repeated_probe_carries_no_large_entry():
     cluster = cluster_with_leader()
-    cluster[1].report_unreachable(2, cluster.now)
-    cluster.stalled_disks.add(2)
+    cluster.down_nodes.add(2)
     cluster.propose(1, LARGE_PAYLOAD)
-    cluster.run(1_000)
-    appends = [message for header, message in cluster.sent if header.receiver == 2]
-    assert sum(bool(message.entries) for message in appends if isinstance(message, peer.AppendEntries)) == 1
+    cluster.settle()
+    cluster[1].report_unreachable(2, cluster.now)
+    for _ in range(3):
+        cluster.run(100)
+        # After a restart, a peer knows of no match until a probe has arrived.
+        replies = cluster.inject(1, 2, cluster[1].term, peer.HeartbeatReply(0, 0, 0, True))
+        assert [message.entries for _, message in replies if isinstance(message, peer.AppendEntries)] == [()]
+    cluster.down_nodes.clear()
+    cluster.run(300)
+    assert cluster.terms(2) == cluster.terms(1)
 
 
 def test_leader_has_more_time_to_write_a_large_entry():
