@@ -19,7 +19,7 @@ from danube_raft.config import MIB
 from danube_raft.node.system.memory import read_resource_limits
 
 MMAP_THRESHOLD_BYTES = 4 * MIB
-"""Smaller buffers come from the heap. This covers a page of a range, and the largest request."""
+"""Smaller buffers come from the heap. This covers a page of a range, and a request within the default limit."""
 TRIM_THRESHOLD_BYTES = 16 * MIB
 """`free` shrinks the heap if this much is free at its end."""
 TRIM_INTERVAL_MS = 5_000
