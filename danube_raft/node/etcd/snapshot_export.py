@@ -4,7 +4,8 @@ It writes the size of the database (8 bytes, big-endian), the database and its S
 so it can be killed without cleanup. On failure it writes the reason to stderr.
 
 The process holds an index of the file, not the state. It keeps the file open, because the node deletes old snapshots.
-It has a lower CPU priority than the node, and is the OOM killer's first choice because a client can retry a save.
+It is the OOM killer's first choice, because a client can retry a save. It has the node's CPU priority, because a lower
+one would starve it on a saturated machine.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ from danube_raft.kv.snapshot_reader import SnapshotReader
 from danube_raft.node.system.child_process import prepare_child
 from danube_raft.storage import snapshot_file
 
-NICENESS = 10
 OUTPUT_BUFFER_BYTES = 1 << 18
 """Also the size of the pipe, so that the two processes rarely wake each other."""
 
@@ -40,7 +40,6 @@ def export(path: Path) -> None:
 
 if __name__ == "__main__":
     prepare_child("etcd-snapshot", int(sys.argv[2]), is_expendable=True)
-    os.nice(NICENESS)
     with suppress(OSError):
         fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, OUTPUT_BUFFER_BYTES)
     try:
