@@ -4,6 +4,7 @@ settings.py      all settings, with default, range and description
 sources.py       `load`: merges the configuration file, environment variables and flags
 file.py          parses the YAML file
 values.py        parses a single value: `10s`, `64MiB`, `~/data`
+volume.py        scales defaults to a small volume
 variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
 native_ports.py  validates the addresses of the Raft port and the client port

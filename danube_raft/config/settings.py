@@ -260,7 +260,7 @@ class Config:
             "setting and restarting changes the quota, as in etcd. This undoes an earlier `danube-raft quota set`.")
     low_space_bytes: int = setting(STORAGE, 512 * MIB, low=0,
         doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
-            "size of the last snapshot if that is larger.")
+            "size of the last snapshot if that is larger. The default is at most 1/8 of the volume.")
     memory_limit_bytes: int = setting(STORAGE, 0, low=0,
         doc="Memory that the node may use, which limits the size of the store. With 0, the node uses the lowest of its "
             "cgroup limits, its resource limits and the host's RAM. Specify it if other processes share that memory.")
@@ -273,7 +273,8 @@ class Config:
             "to etcd's `--max-txn-ops`.")
     snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
         doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
-            "size of the last snapshot if that is larger.")
+            "size of the last snapshot if that is larger, and lower while disk space is short. The default is at most "
+            "1/16 of the volume.")
     digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
         doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
             "raises the feature level once all members support a higher level. With 0, digests run only on request "
@@ -325,7 +326,7 @@ class Config:
     log_stuck_ms: int = setting(SUPERVISION, 15_000, low=500, high=600_000,
         doc="Time without progress after which the supervisor kills the log-writer process.")
     space_check_ms: int = setting(DISK, 5_000, low=50, high=60_000,
-        doc="Interval between checks of the free disk space.")
+        doc="Maximum interval between checks of the free disk space.")
     disk_stable_ms: int = setting(SUPERVISION, 300_000, low=0, high=86_400_000,
         doc="Period after a disk failure in which a second failure stops the node instead of restarting it.")
     stop_timeout_ms: int = setting(SUPERVISION, 2_000, low=100, high=60_000,
@@ -337,7 +338,7 @@ class Config:
         high=3_600_000, doc="Time without credit or a keep-alive from the client after which the node closes a watch.")
     ballast_bytes: int = setting(DISK, 32 * MIB, low=0,
         doc="Size of the ballast file, which reserves disk space and is deleted when the disk is full. 0 disables the "
-            "ballast file.")
+            "ballast file. The default is at most 1/32 of the volume.")
     client_frame_max_bytes: int = setting(REQUESTS, GUARANTEED_FRAME_BYTES, low=GUARANTEED_FRAME_BYTES, high=128 * MIB,
         doc="Maximum size of a frame received on the client port. It grows with `max_request_bytes`.")
     body_max_requests: int = setting(REQUESTS, GUARANTEED_REQUESTS_PER_FRAME, low=GUARANTEED_REQUESTS_PER_FRAME,
@@ -393,7 +394,8 @@ class Config:
         doc="Number of log entries retained before the newest snapshot, so that a follower that lags slightly can "
             "catch up from the log. Also the maximum lag at which a learner can be promoted.")
     snapshot_tail_bytes: int = setting(SNAPSHOTS, 16 * MIB, low=0,
-        doc="Approximate limit on the total size of the entries that `snapshot_tail_entries` retains.")
+        doc="Approximate limit on the total size of the entries that `snapshot_tail_entries` retains. The default "
+            "is at most 1/64 of the volume.")
     snapshot_chunk_bytes: int = setting(SNAPSHOTS, MIB, low=16,
         doc="Size of the chunks in which a snapshot is sent to another node.")
     snapshot_window_chunks: int = setting(SNAPSHOTS, 2, low=1, high=64,
@@ -403,7 +405,7 @@ class Config:
             "snapshot. It grows in proportion for a snapshot above 2 GiB.")
     snapshot_pin_bytes: int = setting(SNAPSHOTS, 1_024 * MIB, low=1_024,
         doc="Maximum size of the log that is retained for a node that receives a snapshot. It grows in proportion "
-            "for a snapshot above 2 GiB.")
+            "for a snapshot above 2 GiB. The default is at most 1/4 of the volume.")
     page_max_bytes: int = setting(REQUESTS, MIB, low=1_024, high=16 * MIB,
         doc="Maximum total size of the records in one response. Larger results are paginated.")
     page_max_records: int = setting(REQUESTS, 5_000, low=1, high=100_000,
@@ -414,7 +416,8 @@ class Config:
             "`history_retention_revisions` is set.")
     history_max_bytes: int = setting(HISTORY, 128 * MIB, low=1_024,
         doc="Total size of the changes retained for watches and for reads at past revisions. The history is compacted "
-            "when it exceeds this limit, even if a retention setting covers it.")
+            "when it exceeds this limit, even if a retention setting covers it. The default is at most 1/16 of the "
+            "volume.")
     history_retention_ms: int = setting(HISTORY, 0, low=0,
         doc="Age up to which changes are retained: at least 1 second, or 0 for no retention by age. Corresponds to "
             "etcd's auto-compaction mode `periodic`.")

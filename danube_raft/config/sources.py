@@ -16,6 +16,7 @@ from danube_raft.config import values, variables
 from danube_raft.config.checks import validate_config
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.settings import Config
+from danube_raft.config.volume import measure_volume_bytes, scale_defaults
 from danube_raft.errors import ConfigInvalid
 
 
@@ -49,7 +50,8 @@ def load(
             raw_values[name] = value
             source_by_setting.pop(name, None)
     try:
-        config = Config(**{**(defaults or {}), **_parse_values(raw_values, source_by_setting)})
+        specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting)}
+        config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
         _validate_and_name_source(config, source_by_setting)
     except ConfigInvalid as error:
         # A misspelled environment variable may be the cause.
