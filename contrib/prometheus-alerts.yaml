@@ -154,7 +154,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The etcd port of {{ $labels.instance }} is not listening"
-          description: "`danube-raft doctor` and /ready show the cause."
+          description: "`danube-raft doctor` and the node's log show the cause."
 
       - alert: DanubeRaftSnapshotsFail
         expr: increase(danube_raft_snapshots_failed_total[30m]) > 1

@@ -63,7 +63,8 @@ def save(
     last 32 bytes of the file are the SHA-256 of the preceding bytes. This checksum is also printed.
 
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
-    stored in $TMPDIR, as it is before encryption or an upload. A URL is a prefix unless it ends in .snap or .age.
+    stored in $TMPDIR, or in memory if that disk is full, as it is before encryption or an upload. A URL is a prefix
+    unless it ends in .snap or .age.
     """
     from danube_raft.backup.catalog import is_backup_name
     from danube_raft.backup.encryption import parse_recipient, read_recipients

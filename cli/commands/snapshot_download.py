@@ -13,7 +13,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
-from tempfile import gettempdir, mkstemp
+from tempfile import mkstemp
 from typing import IO, TYPE_CHECKING
 
 from danube_raft.backup.location import NAME_PREFIX, sync_and_evict
@@ -22,7 +22,7 @@ from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
 from ..progress import ProgressBar
-from .stream import DESCRIPTOR_DIRECTORY
+from .stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
 
 if TYPE_CHECKING:
     from danube_raft.client.core.operation import SnapshotInfo
@@ -43,6 +43,8 @@ def _create_temporary_file(file: Path) -> Path:
 
 def check_writable(file: Path) -> None:
     """Check that the file is writable before a node is made to take a snapshot. Raises DiskFailed."""
+    if file.parent == DESCRIPTOR_DIRECTORY:
+        return
     with convert_os_errors(file, "write"):
         # This rejects a name that is too long.
         with suppress(FileNotFoundError):
@@ -87,7 +89,9 @@ def _download(
     with convert_os_errors(file, "write"):
         temp_path = file if file.parent == DESCRIPTOR_DIRECTORY else _create_temporary_file(file)
     try:
-        with convert_os_errors(Path(gettempdir()) if temp_path == file else file, "write"):
+        with convert_os_errors(Path("$TMPDIR") if temp_path == file else file, "write"):
+            if temp_path == file:
+                move_to_memory_if_disk_is_full(file, remote_meta.size_bytes)
             descriptor = os.open(temp_path, os.O_WRONLY | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as output:
                 is_complete = _write_chunks(store, remote_meta, output, progress)

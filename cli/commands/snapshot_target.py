@@ -7,6 +7,7 @@ node takes a snapshot in vain.
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -29,7 +30,7 @@ from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 from ..output import warn
 from ..progress import ProgressBar
 from .snapshot_download import check_writable
-from .stream import STDIO_PATH, staged_output, temporary_file
+from .stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
 
 _OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
 """A URL with one of these endings names an object. Any other URL is a prefix."""
@@ -61,6 +62,10 @@ def save_to_target(
             check_writable(path)
             if not recipients:
                 return SavedBackup(target, *download(path))
+            if path.parent == DESCRIPTOR_DIRECTORY:
+                snapshot_path = cleanup.enter_context(temporary_file())
+                endpoint, meta = download(snapshot_path)
+                return SavedBackup(target, endpoint, meta, _encrypt_for_stream(snapshot_path, meta, recipients, path))
             location, name = BackupDirectory(path.parent), path.name
         if not name:
             _wait_for_unused_name(location)
@@ -79,6 +84,18 @@ def save_to_target(
                 "delete the file, and pass --recipients-file"
             )
         return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
+
+
+def _encrypt_for_stream(snapshot_path: Path, meta: SnapshotMeta, recipients: Sequence[AgeKey], path: Path) -> str:
+    """Encrypt a snapshot into the temporary file `path`, and return the SHA-256 of that file."""
+    hasher = hashlib.sha256()
+    with convert_os_errors(Path("$TMPDIR"), "write"):
+        move_to_memory_if_disk_is_full(path, meta.size)
+        with path.open("wb") as file, closing(read_snapshot_chunks(snapshot_path, meta.sha256, recipients)) as chunks:
+            for chunk in chunks:
+                hasher.update(chunk)
+                file.write(chunk)
+    return hasher.hexdigest()
 
 
 def _wait_for_unused_name(location: Location) -> None:

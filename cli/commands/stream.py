@@ -1,7 +1,8 @@
 """Lets pipes, devices and `-` be used in place of a snapshot file.
 
 A snapshot must be complete and verified before it is passed on, and verification reads its end first, which a pipe does
-not allow. A snapshot that comes from or goes to a stream is therefore staged in a temporary file in $TMPDIR.
+not allow. A snapshot that comes from or goes to a stream is therefore staged in a temporary file in $TMPDIR. A
+snapshot that is saved is staged in memory if that disk is full, as it may be when a node's disk is.
 
 Symbolic links are preserved: the target of the link is replaced.
 """
@@ -46,8 +47,7 @@ def staged_output(file: Path) -> Iterator[Path]:
         yield Path(os.path.realpath(file))
         return
     try:
-        with TemporaryDirectory(prefix="danube-raft-") as temp_dir:
-            path = Path(temp_dir, "snapshot")
+        with temporary_file() as path:
             yield path
             with _os_errors_as_disk_failed(file), stream, path.open("rb") as content:
                 shutil.copyfileobj(content, stream)
@@ -85,6 +85,31 @@ def _os_errors_as_disk_failed(file: Path) -> Iterator[None]:
         raise disk_error(error, f"cannot write to {file}: {error.strerror or error}") from None
 
 
+def _create_unnamed_file() -> IO[bytes]:
+    from danube_raft.storage.memory_file import create_memory_file
+
+    try:
+        return TemporaryFile(prefix="danube-raft-")
+    except OSError:
+        return os.fdopen(create_memory_file(), "rb")
+
+
+def move_to_memory_if_disk_is_full(path: Path, size_bytes: int) -> None:
+    """Prepare an empty `temporary_file` in `DESCRIPTOR_DIRECTORY` for `size_bytes`. Raises OSError.
+
+    The file may use only half of the free space, because a node may be on the same disk.
+    """
+    from danube_raft.node.memory_budget import spare_memory_bytes
+    from danube_raft.node.system.host import read_memory_limit
+    from danube_raft.storage.memory_file import create_memory_file
+
+    if shutil.disk_usage(path).free < 2 * size_bytes:
+        memory_limit = read_memory_limit()
+        if memory_limit is not None and size_bytes <= spare_memory_bytes(memory_limit, 0):
+            with os.fdopen(create_memory_file(), "rb") as file:
+                os.dup2(file.fileno(), int(path.name), inheritable=False)
+
+
 @contextmanager
 def temporary_file() -> Iterator[Path]:
     """Yield the path of an empty, private file in $TMPDIR.
@@ -92,7 +117,7 @@ def temporary_file() -> Iterator[Path]:
     On Linux the file has no name in that directory, so a decrypted snapshot disappears even if the command is killed.
     """
     if DESCRIPTOR_DIRECTORY.is_dir():
-        with TemporaryFile(prefix="danube-raft-") as file:
+        with _create_unnamed_file() as file:
             yield DESCRIPTOR_DIRECTORY / str(file.fileno())
     else:
         with TemporaryDirectory(prefix="danube-raft-") as temp_dir:

@@ -29,7 +29,7 @@ from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, PORT_OPEN, UNREACHABL
 FSYNC_STUCK_MS = 5_000
 """A voter whose fsync has taken this long does not count towards the quorum."""
 
-_READINESS_HINT = "its log and /ready show what it is waiting for"
+_READINESS_HINT = "its log shows what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
 _SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
 _SNAPSHOT_ADVICE = "To save the data of a running node, use `danube-raft snapshot save FILE --consistency stale`"

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from danube_raft.kv.limits import DEFAULT_QUOTA_BYTES
+from danube_raft.node.alarms import find_alarms
 from danube_raft.wire import features
 from danube_raft.wire.status import NodeStatus, QuotaStatus
 
 from ..output import format_bytes
-from .finding import OK, PROBLEM, WARNING, Finding, findings_or_ok
+from .finding import OK, PROBLEM, WARNING, Finding
 from .survey import Survey
 
 FULL_STORE_REMEDY = "delete keys and run `danube-raft compact`, or raise the quota with `danube-raft quota set`"
@@ -104,4 +105,5 @@ def check_alarms(survey: Survey) -> list[Finding]:
         )
         for member, alarm in max(statuses, key=lambda status: status.get("applied_index", 0))["alarms"]
     ]
-    return findings_or_ok(findings, "no active alarms")
+    # The checks of the nodes report the cause of each other alarm that etcd's clients see.
+    return findings if any(find_alarms(status, 0) for status in statuses) else [Finding(OK, "no active alarms")]

@@ -79,6 +79,14 @@ def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int, pinned_bytes: in
     return max(1, min(capacity_bytes, store_bytes + limit.free_bytes - reserve_bytes))
 
 
+def spare_memory_bytes(limit: MemoryLimit, store_bytes: int) -> int:
+    """Return the memory that a node can use beside its store and its reserve."""
+    free_bytes = limit.limit_bytes - store_bytes
+    if limit.free_bytes is not None:
+        free_bytes = min(free_bytes, limit.free_bytes)
+    return max(0, free_bytes - 2 * min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR))
+
+
 def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:
     """Return the settings with the buffers and the history reduced to fit the memory limit."""
     if limit is None:

@@ -14,6 +14,10 @@ NOT_CAUGHT_UP_MESSAGE = (
     "and check that a majority of the nodes are running"
 )
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
+NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
+    "cannot take a snapshot: neither the disk nor the memory of this node can hold it (see its log); free disk space, "
+    "or try another node"
+)
 OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete keys or keep the higher limit"
 """Ends the description of a process that ran out of memory."""
 
@@ -60,7 +64,7 @@ def fault_reasons(status: CoreStatus) -> list[str]:
         )
     if status.get("read_only"):
         reasons.append(
-            "no space: the disk is full, and the node serves only stale and session reads; free disk space, and "
+            "no space: the disk is full, and the node rejects all writes; free disk space, and "
             "the node resumes accepting writes automatically"
         )
     elif status.get("low_space"):

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from danube_raft.node.kv_server.handler import KvServer
 
 RECLAIM_SPACE_THRESHOLD_FACTOR = 4
-"""A node deletes set-aside files if free space falls below this multiple of `low_space_bytes`. With a large state, the
-disk counts as low on space earlier (`consensus/disk_space.py`)."""
+"""A node deletes set-aside files and compacts its purged log if free space falls below this multiple of
+`low_space_bytes`. With a large state, the disk counts as low on space earlier (`consensus/disk_space.py`)."""
 _CONNECTED_PROCESS_PAIRS = ((CONSENSUS, LOG), (CONSENSUS, KV))
 """(process that binds, process that connects)."""
 
@@ -136,9 +136,9 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
     snapshot_io = SnapshotIo(snapshot_dir, cluster_id, partial(report_progress, ""))
     min_free_bytes = RECLAIM_SPACE_THRESHOLD_FACTOR * boot.config.low_space_bytes
-    return LogWriter(
-        boot, store, mark_file, snapshot_io, time.perf_counter_ns, lambda: reclaim_space(data_dir, min_free_bytes)
-    )
+    compact_log = (lambda: None) if boot.read_only else store.compact
+    measure_free_bytes = partial(reclaim_space, data_dir, min_free_bytes, compact_log)
+    return LogWriter(boot, store, mark_file, snapshot_io, time.perf_counter_ns, measure_free_bytes)
 
 
 def _build_kv_server(

@@ -161,6 +161,9 @@ class Core:
         state.advance_time(now)
         if state.role == LEADER:
             leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if requester_term == state.term else 0)
+        elif state.passive and self.was_always_sole_voter:
+            # No other node can lead, and this one commits nothing more.
+            state.read_results.append((read_id, state.commit_index))
         else:
             state.read_results.append((read_id, NOT_LEADER))
 
@@ -474,6 +477,18 @@ class Core:
         """Whether another node leads, its disk is nearly full, and no voter can replace it."""
         state = self._state
         return state.leader_id not in (0, state.node_id) and state.leader_low_space
+
+    @property
+    def low_space_node_ids(self) -> list[int]:
+        """The running members whose disk is nearly full. Without a leader, only this node's disk is known."""
+        state = self._state
+        node_ids = set(state.low_space_node_ids if state.leader_id else ()) - {state.node_id}
+        if state.low_space:
+            node_ids.add(state.node_id)
+        # A leader of 0.4.0 sends no list.
+        if self.leader_low_space:
+            node_ids.add(state.leader_id)
+        return sorted(node_ids)
 
     @property
     def memory_capacity_bytes(self) -> int:

@@ -73,6 +73,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     state.commit_to(min(message.commit_index, state.verified_index))
     match_index = min(state.verified_index, state.writes.durable_index)
     state.leader_low_space = message.low_space and not message.is_memory_full
+    state.low_space_node_ids = message.low_space_node_ids
     cluster_memory = (message.memory_capacity_bytes, message.memory_node_id, message.is_memory_full)
     if cluster_memory != state.cluster_memory:
         state.cluster_memory = ClusterMemory(*cluster_memory)

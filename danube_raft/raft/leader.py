@@ -437,6 +437,13 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
     # Report low space only if no voter can become the leader. A voter that has not reported its disk space yet might,
     # so wait for its reply.
     low_space = state.low_space and not transfer.pick_target(state, include_unreported=True)
+    state.low_space_node_ids = (state.node_id,) * state.low_space + tuple(
+        [
+            peer_id
+            for peer_id, progress in leader_state.peers.items()
+            if progress.low_space and state.now - progress.replied_at < state.config.election_max_ms
+        ]
+    )
     memory = state.cluster_memory
     heartbeat = peer.Heartbeat(
         leader_state.reads.current_round,
@@ -445,6 +452,7 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
         low_space or memory.is_full,
         state.boot_nonce,
         *memory,
+        state.low_space_node_ids,
     )
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:

@@ -161,6 +161,8 @@ class RaftState:
         self.pending_snapshot: PendingSnapshot | None = None
         # Whether this node's disk is nearly full; whether the leader's is, and no voter can replace it.
         self.low_space = self.leader_low_space = False
+        self.low_space_node_ids: tuple[int, ...] = ()
+        """The members whose disk is nearly full, as of the last heartbeat that this node has sent or received."""
         self.memory_capacity_bytes = 0
         self.cluster_memory = UNKNOWN_CLUSTER_MEMORY
         """What this node sends as the leader, or has last received from a leader."""

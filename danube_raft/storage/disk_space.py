@@ -9,11 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage import set_aside
 from danube_raft.storage.files import exists
+
+LOG_HEADROOM_BYTES = 16 << 20
+"""The free space that RocksDB needs to flush its write buffer and to rewrite a file."""
 
 
 def free_bytes(path: Path) -> int:
@@ -27,10 +31,15 @@ def free_bytes(path: Path) -> int:
     return stats.f_bavail * stats.f_frsize
 
 
-def reclaim_space(data_dir: Path, min_free_bytes: int) -> int:
-    """Return the free bytes in `data_dir`, first deleting set-aside files if space is short. Raises DiskFailed."""
+def reclaim_space(data_dir: Path, min_free_bytes: int, compact_log: Callable[[], None] = lambda: None) -> int:
+    """Return the free bytes in `data_dir`. Raises Fatal.
+
+    If space is short, first deletes set-aside files, and calls `compact_log` if there is enough space for that.
+    """
     if free_bytes(data_dir) < min_free_bytes:
         shutil.rmtree(data_dir / set_aside.DIR_NAME, ignore_errors=True)
+        if free_bytes(data_dir) >= LOG_HEADROOM_BYTES:
+            compact_log()
     return free_bytes(data_dir)
 
 

@@ -415,3 +415,11 @@ class RocksLogStore(LogStore):
 
     def __init__(self, path: str | Path, report_progress: Callable[[str], None] = lambda _: None) -> None:
         super().__init__(RocksDatabase(path, report_progress))
+        self._compacted_index = 0
+
+    def compact(self) -> None:
+        """Free the disk space of the purged entries now. Otherwise RocksDB frees it only after further writes."""
+        if self._purged_position.index > self._compacted_index:
+            self._compacted_index = self._purged_position.index
+            with self._convert_errors("compact the log"):
+                self.database.compact_log(_entry_key(self._compacted_index))

@@ -131,6 +131,14 @@ class RocksDatabase:
             # An iterator that is still alive keeps the database open after `close`.
             del cursor
 
+    def compact_log(self, end_key: bytes) -> None:
+        """Free the disk space of the deleted entries below `end_key`, in the WAL too."""
+        assert self._log_db is not None, "the database is not open"
+        assert self._meta_db is not None
+        self._meta_db.flush()
+        self._log_db.flush()
+        self._log_db.compact_range(None, end_key)
+
     def convert_error(self, error: Exception, operation: str) -> Fatal | None:
         """Convert a database error to a Fatal error. Returns None for any other exception, which indicates a bug."""
         # rocksdict raises a plain Exception with RocksDB's text.

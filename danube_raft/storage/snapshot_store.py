@@ -17,6 +17,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -40,6 +41,7 @@ from danube_raft.storage.snapshot_file import (
     read_meta,
     verify,
 )
+from danube_raft.wire.status import KvStatus
 
 DIVERGED_MARKER_PATTERN = re.compile(r"diverged-([0-9]{1,18})")
 
@@ -54,6 +56,12 @@ NEWER_SNAPSHOT_MESSAGE = (
 UNREADABLE_SNAPSHOT_MESSAGE = (
     "the log is purged up to entry {index}, and no readable snapshot matches it; reading {name} failed: check the disk"
 )
+
+
+def locate_snapshot(directory: Path, meta: SnapshotMeta, status: KvStatus) -> Path:
+    """Return the file of a snapshot that `snapshot_take` has announced. `status` is the node's status after that."""
+    path = directory / meta.name
+    return path if os.path.lexists(path) else Path(status.get("memory_snapshot_path", path))
 
 
 class SnapshotListing(NamedTuple):

@@ -205,8 +205,9 @@ class SpaceStatus(NamedTuple):
     """The status of the disk space and of the memory.
 
     `low` means that this node's disk is nearly full, or that the leader's is and it cannot transfer leadership. If
-    `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index. The other fields are
-    those of `peer.Heartbeat`.
+    `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index. `free_bytes` is
+    this node's free disk space, and `spare_bytes` the part of it above the reserve; both are -1 while space is ample.
+    The other fields are those of `peer.Heartbeat`.
     """
 
     low: bool
@@ -214,6 +215,8 @@ class SpaceStatus(NamedTuple):
     memory_capacity_bytes: int = 0
     memory_node_id: int = 0
     is_memory_full: bool = False
+    free_bytes: int = -1
+    spare_bytes: int = -1
 
 
 class StatusReply(NamedTuple):

@@ -119,6 +119,8 @@ class Heartbeat(NamedTuple):
     `memory_capacity_bytes` is the size of the largest store that fits in the memory of every voter, or 0 if unknown.
     `memory_node_id` is the voter that imposes it. `is_memory_full` means that the store has reached that size.
     `low_space` is then set too, for nodes of 0.3.0.
+
+    `low_space_node_ids` lists the running members whose disk is nearly full.
     """
 
     round: int
@@ -129,6 +131,7 @@ class Heartbeat(NamedTuple):
     memory_capacity_bytes: int = 0
     memory_node_id: int = 0
     is_memory_full: bool = False
+    low_space_node_ids: tuple[int, ...] = ()
 
 
 class HeartbeatReply(NamedTuple):

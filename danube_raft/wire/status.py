@@ -148,6 +148,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Number of log entries that this node has seen committed since it started, including replayed entries."""
     low_space: bool
     """Whether the disk that holds the data directory is nearly full."""
+    low_space_node_ids: Sequence[int]
+    """The running members whose disk is nearly full or full, as far as this node knows."""
     read_only: bool
     """Whether the node writes nothing to its disk, because the disk was full when it started."""
     disk_free_bytes: int | None
@@ -283,6 +285,8 @@ class KvStatus(_SharedStatus, total=False):
 
     snapshot_bytes: int
     """Size of this node's latest snapshot file in bytes; 0 if it has none."""
+    memory_snapshot_path: str
+    """The file of a snapshot that the node holds in memory because its disk is full; absent if there is none."""
     snapshot_pid: int
     """Process ID of the kv-server while it writes or verifies a snapshot, otherwise 0."""
     snapshots_taken: int

@@ -2,15 +2,13 @@
 
 import contextlib
 import json
-import re
-import subprocess
 import threading
 from http.client import HTTPConnection, HTTPException
 
 import pytest
 from ports import free_ports
 from real_node import WAIT_S, RealNode, until
-from skip_policy import NO_MOUNT
+from small_volume import fill_disk, small_volume
 
 from danube_raft.errors import DanubeRaftError, NoSpace
 from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS
@@ -24,20 +22,8 @@ BALLAST_BYTES = 8 * MIB
 
 @pytest.fixture
 def small_disk(tmp_path):
-    """A file system of its own, where nothing else uses or frees space."""
-    mount_point = tmp_path / "small"
-    mount_point.mkdir()
-    result = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={SIZE_MIB}m", "tmpfs", str(mount_point)],
-        capture_output=True,
-        timeout=WAIT_S,
-        check=False,
-    )
-    if re.search(rb"permission denied|superuser|not permitted", result.stderr, re.IGNORECASE):
-        pytest.skip(NO_MOUNT)
-    assert result.returncode == 0, result.stderr
-    yield mount_point
-    subprocess.run(["umount", "-l", str(mount_point)], timeout=WAIT_S, check=True)
+    with small_volume(tmp_path / "small", SIZE_MIB) as mount_point:
+        yield mount_point
 
 
 def unready_reasons(node):
@@ -51,13 +37,6 @@ def unready_reasons(node):
         return "no answer"
     finally:
         connection.close()
-
-
-def fill_disk(mount_point):
-    """Use up the free space, as another process would."""
-    with contextlib.suppress(OSError), (mount_point / "other").open("wb", buffering=0) as file:
-        while True:
-            file.write(bytes(64 << 10))
 
 
 def put_until_rejected(store):

@@ -108,3 +108,10 @@ def test_passive_sole_voter_commits_its_whole_log():
     cluster.settle()
     assert (cluster[1].read_only_node_commit_index, cluster[1].role) == (last, "follower")
     assert node.delivered[-1].index == last
+
+
+def test_passive_node_with_other_voters_confirms_no_read():
+    cluster = cluster_with_leader()
+    core = restart_as_passive(cluster, 3).core
+    core.read_index((3, 1, 1), cluster.now)
+    assert core._state.read_results == [((3, 1, 1), -1)]

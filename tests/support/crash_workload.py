@@ -23,8 +23,7 @@ from danube_raft.node import boot
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.job_worker import JobFailure, ThreadWorker
 from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.storage.data_dir import DataDir

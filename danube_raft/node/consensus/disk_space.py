@@ -11,9 +11,11 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
   be committed (`Core.read_only_node_commit_index`).
+- Heartbeats tell every node which members are low on space, so that each etcd port shows their alarms.
 - To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
 
-The status for the kv-server includes the cluster's memory capacity (`memory_capacity.py`).
+The status for the kv-server includes the cluster's memory capacity (`memory_capacity.py`). Unless space is ample, it
+also includes the free space, by which the kv-server schedules snapshots.
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 LEADER_TRANSFER_INTERVAL_MS = 60_000
 LEADER_TRANSFER_RETRY_MS = 1_000
 """The retry delay when no voter could take over leadership."""
+AMPLE_SPACE_FACTOR = 16
+"""Space is ample from this multiple of the threshold."""
 
 log = logging.getLogger("danube_raft.space")
 
@@ -48,6 +52,9 @@ class DiskSpace(Collaborator):
         self._on_leader_transfer = on_leader_transfer
         self.is_low = False
         self.free_bytes: int | None = None
+        self._free_and_spare_bytes = (-1, -1)
+        """As in `SpaceStatus`."""
+        self._logged_peer_ids: set[int] = set()
         self.last_snapshot_bytes = 0
         self._low_space_threshold_bytes = state.config.low_space_bytes
         self._next_leader_transfer_at = 0
@@ -57,6 +64,15 @@ class DiskSpace(Collaborator):
     def _on_free_space(self, message: FreeSpace, now: int) -> None:
         self.record_free_space(message.free_bytes)
         self._fsync_samples.add(now, *message.syncs)
+        if self._state.core is not None:
+            self._log_peer_changes(set(self._state.core.low_space_node_ids) - {self._state.identity.node_id})
+
+    def _log_peer_changes(self, peer_ids: set[int]) -> None:
+        for node_id in sorted(peer_ids - self._logged_peer_ids):
+            log.warning("the disk of node %d is nearly full, which etcd's clients see as the alarm NOSPACE", node_id)
+        for node_id in sorted(self._logged_peer_ids - peer_ids):
+            log.info("node %d no longer reports a nearly full disk", node_id)
+        self._logged_peer_ids = peer_ids
 
     def _on_snapshot_done(self, message: SnapshotDone, now: int) -> None:  # noqa: ARG002
         self.last_snapshot_bytes = message.size_bytes
@@ -64,6 +80,8 @@ class DiskSpace(Collaborator):
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
         required_bytes = max(self._low_space_threshold_bytes, 2 * self.last_snapshot_bytes)
+        is_ample = free_bytes >= AMPLE_SPACE_FACTOR * required_bytes
+        self._free_and_spare_bytes = (-1, -1) if is_ample else (free_bytes, max(0, free_bytes - required_bytes))
         is_low = free_bytes < required_bytes + (required_bytes // 8 if self.is_low else 0)
         if is_low is not self.is_low:
             self.is_low = is_low
@@ -85,7 +103,7 @@ class DiskSpace(Collaborator):
 
     def before_output(self, core: Core, now: int) -> None:
         """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
-        core.low_space = self.is_low
+        is_own_disk_low = core.low_space = self.is_low or core.passive
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
             self._next_leader_transfer_at = now + (
@@ -94,14 +112,21 @@ class DiskSpace(Collaborator):
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        is_low = self.is_low or core.leader_low_space or core.passive
-        space_status = SpaceStatus(is_low, core.read_only_node_commit_index, *core.cluster_memory)
+        is_low = is_own_disk_low or core.leader_low_space
+        space_status = SpaceStatus(
+            is_low, core.read_only_node_commit_index, *core.cluster_memory, *self._free_and_spare_bytes
+        )
         if space_status != self._last_reported_status:
             self._last_reported_status = space_status
             self._state.kv_outbox.append(space_status)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {"low_space": self.is_low, "read_only": self._state.boot.read_only, "disk_free_bytes": self.free_bytes}
+        return {
+            "low_space": self.is_low,
+            "low_space_node_ids": core.low_space_node_ids,
+            "read_only": self._state.boot.read_only,
+            "disk_free_bytes": self.free_bytes,
+        }
 
     def diagnostics(self, now: int) -> ConsensusDiagnostics:
         core = self._state.core

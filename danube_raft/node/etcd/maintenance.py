@@ -7,6 +7,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from danube_raft.grpc.call import Status
+from danube_raft.node.alarms import find_alarms, to_member_id
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
@@ -17,7 +18,6 @@ from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STA
 from danube_raft.wire.cluster_operations import AlarmOp, StatusOp
 from danube_raft.wire.key_operations import RangeOp
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION, WireRecord
-from danube_raft.wire.status import NodeStatus
 
 ALARM_NAMES: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
@@ -50,7 +50,7 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
         version=ETCD_VERSION,
         storageVersion=ETCD_VERSION,
         raftTerm=reply[REPLY_TERM],
-        leader=_to_member_id(node_status, node_status["leader_id"]),
+        leader=to_member_id(node_status, node_status["leader_id"]),
         dbSize=db_bytes,
         dbSizeInUse=db_bytes,
         dbSizeQuota=node_status.get("quota_bytes", 0),
@@ -64,12 +64,6 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     return with_header(response, reply)
 
 
-def _to_member_id(node_status: NodeStatus, node_id: int) -> int:
-    """The ID under which etcd's clients see a node; 0 for no node."""
-    members = node_status.get("etcd_members", ())
-    return next((member["member_id"] for member in members if member["node_id"] == node_id != 0), node_id)
-
-
 def is_learner(reply: WireReply) -> bool:
     """Whether the node that sent this status reply is a learner."""
     node_status = parse_status(reply)
@@ -80,15 +74,12 @@ def is_learner(reply: WireReply) -> bool:
 
 
 def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
-    """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
-    alarms = {(member, kind) for member, kind in parse_status(reply).get("alarms", ())}
-    if parse_status(reply).get("full"):
-        alarms.add((_to_member_id(parse_status(reply), reply[REPLY_NODE_ID]), "nospace"))
-    return sorted(alarms)
+    """The member ID and kind of each active alarm in a status reply."""
+    return find_alarms(parse_status(reply), reply[REPLY_NODE_ID])
 
 
 def alarm(request: Any) -> Procedure:
-    """Serve Alarm: list, activate or disarm. The alarm of a full store clears only when space is freed."""
+    """Serve Alarm: list, activate or disarm. An alarm that has a cause (`node/alarms.py`) clears only with it."""
     if request.action not in (ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE) or (
         request.alarm and request.alarm not in ALARM_NAMES
     ):

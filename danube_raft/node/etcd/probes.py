@@ -53,8 +53,15 @@ def _liveness_read(has_leader: bool) -> Check:
     return ""
 
 
+def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
+    """Whether the node serves linearizable reads although its full disk keeps it from leading."""
+    status = parse_status(status_reply)
+    voter_ids = [member["node_id"] for member in status.get("members", ()) if member["kind"] != "learner"]
+    return bool(status.get("read_only")) and voter_ids == [status["node_id"]]
+
+
 def _linearizable_read(has_leader: bool) -> Check:
-    if not has_leader:
+    if not has_leader and not _is_read_only_sole_voter((yield NodeRequest(StatusOp()))):
         return NO_LEADER_ERROR
     yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
     return ""
@@ -141,7 +148,8 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
         return (yield from _liveness_read(has_leader))
     if has_leader and parse_status(status_reply).get("etcd_member_pending"):
         return "the member list has yet to show this member's name and URLs"
-    return (yield from _linearizable_read(has_leader)) if has_leader else NO_LEADER_REASON
+    can_read = has_leader or _is_read_only_sole_voter(status_reply)
+    return (yield from _linearizable_read(can_read)) if can_read else NO_LEADER_REASON
 
 
 def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, WireReply, dict[str, str]]:

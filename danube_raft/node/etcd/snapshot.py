@@ -2,7 +2,7 @@
 
 1. A linearizable read makes the node apply every write that was acknowledged before the call. As in etcd, a node
    without a quorum serves the call too: if it has no leader for longer than a failover takes, it skips this step.
-2. The node takes a snapshot in its own format, which only admins may request.
+2. The node takes a snapshot in its own format, which only admins may request. On a full disk, it does so in memory.
 3. A child process converts that file (`snapshot_export.py`). Its output is read only as fast as the client reads it.
 
 One export runs at a time, which bounds the memory for its index. The call of a client that stops reading fails.
@@ -19,7 +19,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from danube_raft.errors import NoLeader, Timeout
+from danube_raft.errors import NoLeader, NoSpace, Timeout
 from danube_raft.etcd_file.bolt_pages import SHA256_BYTES
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
@@ -30,15 +30,25 @@ from danube_raft.node.etcd.service import (
     READ_BARRIER,
     Client,
     NodeRequest,
+    parse_status,
     serve_coroutine,
 )
+from danube_raft.node.readiness import NO_SPACE_FOR_SNAPSHOT_MESSAGE
 from danube_raft.node.system.child_process import child_command
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
+from danube_raft.storage.snapshot_store import locate_snapshot
 from danube_raft.wire.client import REPLY_RESULT, STALE
-from danube_raft.wire.cluster_operations import LeadershipPollOp, SnapshotRow, SnapshotTakeOp, SnapshotTakeResult
+from danube_raft.wire.cluster_operations import (
+    LeadershipPollOp,
+    SnapshotRow,
+    SnapshotTakeOp,
+    SnapshotTakeResult,
+    StatusOp,
+)
 from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.limits import LEVEL_4_MAX_QUOTA_BYTES
+from danube_raft.wire.status import NodeStatus
 
 MAX_SNAPSHOT_CALLS: Final = 8
 """Maximum number of running and queued calls."""
@@ -51,6 +61,9 @@ STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a batch of responses unread."""
 FAILOVER_WAIT_FACTOR: Final = 1.5
 """How long a call waits for a leader, in units of `election_max_ms`."""
+_READ_ONLY_MESSAGE: Final = (
+    "cannot take a snapshot: the disk of this node is full, so it lacks the latest writes; try another node"
+)
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -103,6 +116,8 @@ async def _catch_up_with_leader(client: Client) -> bool:
             if error.code not in (NoLeader.code, Timeout.code):
                 raise
             if error.code == Timeout.code or await _has_leader(client):
+                if (await _read_status(client)).get("read_only"):
+                    raise server_error(Status.RESOURCE_EXHAUSTED, _READ_ONLY_MESSAGE) from None
                 barrier, leader_seen_at = READ_BARRIER, monotonic()
                 if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:
                     raise
@@ -113,6 +128,10 @@ async def _catch_up_with_leader(client: Client) -> bool:
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
+async def _read_status(client: Client) -> NodeStatus:
+    return parse_status(await client.request(NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER)))
+
+
 async def _has_leader(client: Client) -> bool:
     reply = await client.request(NodeRequest(LeadershipPollOp(), user=INTERNAL_SUPERUSER))
     return LeadershipPollOp.read_result(reply[REPLY_RESULT:]).leader_id != 0
@@ -120,7 +139,12 @@ async def _has_leader(client: Client) -> bool:
 
 async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
     """Request a snapshot that includes the entry `index`, or the applied index if it is 0."""
-    reply = await client.request(NodeRequest(SnapshotTakeOp(index=index), STALE, retries_denial=False))
+    try:
+        reply = await client.request(NodeRequest(SnapshotTakeOp(index=index), STALE, retries_denial=False))
+    except EtcdError as error:
+        if error.code == NoSpace.code:
+            raise server_error(Status.RESOURCE_EXHAUSTED, NO_SPACE_FOR_SNAPSHOT_MESSAGE) from None
+        raise
     return SnapshotTakeOp.read_result(reply[REPLY_RESULT:])
 
 
@@ -133,8 +157,9 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
                 snapshot_row = (await _request_snapshot(client, index)).snapshot
                 if snapshot_row is not None:
                     snapshot = as_named_tuple(SnapshotRow, snapshot_row)
-                    name = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0).name
-                    return locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR / name
+                    directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
+                    meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
+                    return locate_snapshot(directory, meta, await _read_status(client))
                 await asyncio.sleep(POLL_INTERVAL_S)
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"

@@ -48,6 +48,7 @@ from danube_raft.node.kv_server.locks import LockService
 from danube_raft.node.kv_server.member_reports import MemberReportService
 from danube_raft.node.kv_server.members import MemberService
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
+from danube_raft.node.kv_server.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
@@ -131,11 +132,14 @@ class KvServer(Handler):
         replica = self.replica
         read_queue = self._read_queue = ReadQueue(replica)
         jobs = self.jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
-        self.snapshots = SnapshotService(replica, read_queue, files, jobs, self._discard_state, self._replace_state)
+        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up, jobs)
+        memory_snapshot = MemorySnapshot(replica, jobs, self._memory.spare_bytes)
+        self.snapshots = SnapshotService(
+            replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
+        )
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.watches = WatchService(replica, read_queue, self.access)
         self.writes = WriteService(replica, self.access, read_queue)
-        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up, jobs)
         self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
@@ -169,6 +173,7 @@ class KvServer(Handler):
             lock_service,
             self.reads,
             self.snapshots,
+            memory_snapshot,
             self.watches,
             # Must follow the services that queue reads in their `tick`.
             read_queue,

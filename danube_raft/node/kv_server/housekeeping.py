@@ -18,6 +18,9 @@ Every node, whatever its role, also tracks the age of its history (`retention.py
 Deleted values occupy memory until they are compacted. If the store is in the last quarter of the memory capacity, the
 leader therefore compacts retained history, oldest first. It does so only if that can free a quarter of the capacity,
 or lets a full store accept writes again.
+
+etcd's Compact keeps the events of its own revision, which hold the deleted values. If a full disk prevents the next
+revision, no etcd client could free them. The leader then compacts that last revision too.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.snapshot_scheduler import MIN_RECLAIM_DIVISOR
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
@@ -59,7 +63,8 @@ class Housekeeping(Service):
     def __init__(
         self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor
     ) -> None:
-        self.messages = {SpaceStatus: lambda _, now: self.wake(now + HOUSEKEEPING_DELAY_MS)}
+        self.messages = {SpaceStatus: self._on_space_status}
+        self._is_disk_low = False
         self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
@@ -82,6 +87,10 @@ class Housekeeping(Service):
     @property
     def _is_leader(self) -> bool:
         return self._replica.role.role == "leader"
+
+    def _on_space_status(self, status: SpaceStatus, now: int) -> None:
+        self._is_disk_low = status.low
+        self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def state_replaced(self, now: int) -> None:
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
@@ -154,7 +163,7 @@ class Housekeeping(Service):
             pacer.record_proposal(now)
         elif now >= pacer.ready_at:
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
-            revision = revision or self._find_revision_that_frees_memory(now)
+            revision = revision or self._find_revision_that_frees_memory(now) or self._find_revision_that_frees_disk()
             if revision is None:
                 if now < self._retention.grace_ends_at:
                     self.wake(self._retention.grace_ends_at)
@@ -162,6 +171,14 @@ class Housekeeping(Service):
             pacer.record_proposal(now)
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
+
+    def _find_revision_that_frees_disk(self) -> int | None:
+        """Return the current revision if the disk is nearly full and the history holds only that large revision."""
+        machine = self._replica.machine
+        if not self._is_disk_low or machine.history.compaction_revision != machine.revision - 1:
+            return None
+        is_worthwhile = machine.history.reclaimable_bytes > max(machine.state_bytes // MIN_RECLAIM_DIVISOR, MIB)
+        return machine.revision if is_worthwhile else None
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""

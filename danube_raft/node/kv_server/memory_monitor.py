@@ -28,6 +28,7 @@ from danube_raft.node.memory_budget import (
     largest_store_bytes,
     memory_capacity_bytes,
     memory_per_quota_byte,
+    spare_memory_bytes,
 )
 from danube_raft.node.readiness import describe_low_memory
 from danube_raft.node.system.allocator import trim_heap
@@ -108,6 +109,11 @@ class MemoryMonitor(Service):
             )
         if pending_write_bytes:
             raise Overloaded("the pending writes may fill the remaining memory; retry shortly")
+
+    def spare_bytes(self) -> int:
+        """The memory that the node can use for a while beside its store."""
+        limit = apply_limit_setting(self._replica.config, self._read_limit())
+        return UNLIMITED_BYTES if limit is None else spare_memory_bytes(limit, self._replica.machine.state_bytes)
 
     def _on_space_status(self, status: SpaceStatus, now: int) -> None:  # noqa: ARG002
         self._space_status = status

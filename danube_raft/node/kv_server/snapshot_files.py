@@ -22,6 +22,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -30,8 +31,10 @@ from danube_raft.errors import Corrupt, DiskFailed, Fatal, NewerFormat, StateLos
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import read_header, restore
 from danube_raft.kv.snapshot import SnapshotHeader
+from danube_raft.node.kv_server.job_worker import JobSteps
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import SnapshotDir
+from danube_raft.wire import codec
 from danube_raft.wire.local import SnapshotsFound
 
 T = TypeVar("T")
@@ -211,3 +214,27 @@ class SnapshotFiles:
         else:
             self._counters["snapshots_damaged"] += 1
         log.warning("snapshot %s cannot be used: %s", name, error.message)
+
+
+def write_snapshot(files: SnapshotFiles, index: int, term: int) -> JobSteps:
+    """Write the snapshot of the state at an entry. Decode the result with `decode_snapshot_meta`.
+
+    The first input is the chain hash of the log up to and including that entry.
+    """
+    chain_hash = yield
+    writer = files.store.writer(index, term, chain_hash)
+    try:
+        while chunk := (yield):
+            writer.write(chunk)
+        meta = writer.commit()
+    finally:
+        writer.abort()
+    # Deleting a large file takes on the order of 0.1 s, so the worker does it. The event loop deletes whatever remains.
+    with suppress(DiskFailed):
+        files.delete_old()
+    return codec.pack(tuple(meta))
+
+
+def decode_snapshot_meta(result: bytes) -> SnapshotMeta:
+    """Decode the result of `write_snapshot`."""
+    return SnapshotMeta(*codec.unpack(result))

@@ -9,9 +9,14 @@ A snapshot is also due after the backoff if the state has shrunk to a quarter, a
 prefix delete takes few bytes in the log, but without a new snapshot every restart would load all deleted keys and
 delete them again.
 
+While disk space is short, a snapshot is due at once when the log has used a quarter of the space above the reserve.
+When that space is gone, it is also due if the state has shrunk by an eighth. Only a snapshot frees the space of the log
+and of deleted keys, and a node that rejects writes would otherwise never take another.
+
 A node takes one snapshot at a time. It aborts after `snapshot_max_ms`, or when a snapshot from the leader replaces the
 state. A failure, even a full disk, affects only that snapshot: the node logs it and retries no earlier than
-`snapshot_backoff_max_ms` later. A node that was started on a full disk takes no snapshots.
+`snapshot_backoff_max_ms` later. A node that was started on a full disk writes no snapshots. If the disk cannot hold a
+snapshot that a client requests, `memory_snapshot.py` takes it.
 
 Consensus chooses the snapshot to load at startup, and reports when a snapshot from the leader has been installed.
 
@@ -28,11 +33,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
-from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader, NoSpace
+from danube_raft.config import MIB, NEVER
+from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import SnapshotHeader
@@ -40,12 +44,14 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
 from danube_raft.node.kv_server.jobs import Job, JobService
 from danube_raft.node.kv_server.memory import ShrinkDetector
+from danube_raft.node.kv_server.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.storage.disk_space import LOG_HEADROOM_BYTES
 from danube_raft.storage.snapshot_file import SnapshotMeta
-from danube_raft.wire import codec, local
+from danube_raft.wire import local
 from danube_raft.wire.cluster_operations import (
     SnapshotChunkOp,
     SnapshotChunkResult,
@@ -61,6 +67,9 @@ BACKOFF_FACTOR = 2
 BACKOFF_MIN_MS = 2_000
 ESTIMATED_BASE_DURATION_MS = 500
 ESTIMATED_WRITE_BYTES_PER_MS = 32 << 10
+SPARE_SPACE_DIVISOR = 4
+MIN_RECLAIM_DIVISOR = 8
+"""A lack of space triggers a snapshot only after this fraction of the usual amount of log, or of the state."""
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -77,30 +86,6 @@ def backoff_ms(duration_ms: int, max_ms: int) -> int:
 def estimate_duration_ms(state_bytes: int) -> int:
     """Estimate the duration of a snapshot before one has been measured. All members compute the same estimate."""
     return ESTIMATED_BASE_DURATION_MS + state_bytes // ESTIMATED_WRITE_BYTES_PER_MS
-
-
-def write_snapshot(files: SnapshotFiles, index: int, term: int) -> JobSteps:
-    """Write the snapshot of the state at an entry. Decode the result with `decode_snapshot_meta`.
-
-    The first input is the chain hash of the log up to and including that entry.
-    """
-    chain_hash = yield
-    writer = files.store.writer(index, term, chain_hash)
-    try:
-        while chunk := (yield):
-            writer.write(chunk)
-        meta = writer.commit()
-    finally:
-        writer.abort()
-    # Deleting a large file takes on the order of 0.1 s, so the worker does it. The event loop deletes whatever remains.
-    with suppress(DiskFailed):
-        files.delete_old()
-    return codec.pack(tuple(meta))
-
-
-def decode_snapshot_meta(result: bytes) -> SnapshotMeta:
-    """Decode the result of `write_snapshot`."""
-    return SnapshotMeta(*codec.unpack(result))
 
 
 def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta) -> JobSteps:
@@ -127,6 +112,7 @@ class SnapshotService(Service):
         read_queue: ReadQueue,
         files: SnapshotFiles,
         jobs: JobService,
+        memory_snapshot: MemorySnapshot,
         discard_state: Callable[[], None],
         replace_state: Callable[[Machine, int], None],
     ) -> None:
@@ -140,6 +126,7 @@ class SnapshotService(Service):
             local.RequestSnapshot: self._on_snapshot_request,
             local.CheckSnapshot: self._start_verification,
             Chain: self._on_chain_hash,
+            local.SpaceStatus: self._on_space_status,
         }
         self.files = files
         self._replica = replica
@@ -147,6 +134,9 @@ class SnapshotService(Service):
         self._replace_state = replace_state
         self._discard_state = discard_state
         self._jobs = jobs
+        self._memory_snapshot = memory_snapshot
+        self._space_status = local.SpaceStatus(low=False)
+        self._state_bytes_at_last_snapshot = 0
         self._job: Job | None = None
         self._job_created_at = 0
         self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
@@ -197,6 +187,7 @@ class SnapshotService(Service):
         machine = self._replica.machine
         self._jobs.abandon(self._job)
         self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, NEVER
+        self._state_bytes_at_last_snapshot = machine.state_bytes
         self._last_snapshot_due_at = now
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
         meta = self.files.newest
@@ -211,6 +202,41 @@ class SnapshotService(Service):
         self._shrink_detector.observe(before_bytes, self._replica.machine.history.state_bytes)
         if self._shrink_detector.has_shrunk:
             self.wake(self._backoff_ends_at)
+        if self._space_status.low:
+            self.wake()
+
+    # ---------------------------------------------------------------- disk space
+
+    def _on_space_status(self, status: local.SpaceStatus, now: int) -> None:  # noqa: ARG002
+        self._space_status = status
+        if status.free_bytes >= 0:
+            self.wake()
+
+    @property
+    def _new_log_bytes(self) -> int:
+        return self._replica.applied_bytes - self._applied_bytes_at_last_snapshot
+
+    def _can_write_snapshot(self, now: int) -> bool:
+        """Whether a snapshot is expected to fit on the disk, and to leave enough space for the log."""
+        if self.files.read_only or now < self._failure_backoff_until:
+            return False
+        state_bytes, newest = self._replica.machine.state_bytes, self.files.newest
+        growth_bytes = max(0, state_bytes - self._state_bytes_at_last_snapshot)
+        estimated_bytes = state_bytes if newest is None else min(state_bytes, newest.size + growth_bytes)
+        return not 0 <= self._space_status.free_bytes < estimated_bytes + LOG_HEADROOM_BYTES
+
+    def _should_reclaim_space(self, now: int) -> bool:
+        """Whether disk space is short, and a snapshot would free some."""
+        status = self._space_status
+        if status.free_bytes < 0 or not self._can_write_snapshot(now):
+            return False
+        usual_log_bytes = self._applied_bytes_threshold - self._applied_bytes_at_last_snapshot
+        if self._new_log_bytes >= max(
+            status.spare_bytes // SPARE_SPACE_DIVISOR, usual_log_bytes // MIN_RECLAIM_DIVISOR
+        ):
+            return True
+        freed_bytes = self._state_bytes_at_last_snapshot - self._replica.machine.state_bytes
+        return status.low and freed_bytes > max(self._state_bytes_at_last_snapshot // MIN_RECLAIM_DIVISOR, MIB)
 
     # ---------------------------------------------------------------- requests
 
@@ -275,6 +301,9 @@ class SnapshotService(Service):
             self._shrink_detector.reset()
             self._last_snapshot_due_at = now
             self._snapshot_due_at = min(self._snapshot_due_at, now + self._stagger_delay_ms(machine))
+        if self._should_reclaim_space(now):
+            self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, now
+            self._shrink_detector.reset()
         if now < self._snapshot_due_at:
             return
         self._snapshot_due_at = NEVER
@@ -284,6 +313,7 @@ class SnapshotService(Service):
         self._snapshot_in_progress = _build_snapshot_done_message(
             SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
         )
+        self._state_bytes_at_last_snapshot = machine.state_bytes
         self._job = self._jobs.create(write_snapshot(self.files, index, term), machine, self._on_snapshot_done, now)
         self._job_created_at = now
         self._replica.send(GetChain(index))
@@ -381,27 +411,32 @@ class SnapshotService(Service):
             raise NoLeader("this node has not applied any entry yet; try another node")
         index = op.index or applied_index
         newest = self.files.newest
-        if newest is not None and newest.index >= index:
-            snapshot_info = SnapshotRow(newest.index, newest.term, newest.size, newest.sha256)
+        meta = (
+            newest if newest is not None and newest.index >= index else self._memory_snapshot.find_covering(index, now)
+        )
+        if meta is not None:
+            snapshot_info = SnapshotRow(meta.index, meta.term, meta.size, meta.sha256)
             self._replica.respond(request, SnapshotTakeResult(index, snapshot_info))
             return
-        if self.files.read_only:
-            raise NoSpace("this node cannot take a snapshot because its disk is full; try another node")
         # If the snapshot in progress turns out to be too old, the client's next poll triggers another.
         if applied_index >= index and not self.is_busy:
-            self.request_snapshot(now)
+            if self._can_write_snapshot(now):
+                self.request_snapshot(now)
+            else:
+                self._memory_snapshot.take(now)
         self._replica.respond(request, SnapshotTakeResult(index, None))
 
-    def _serve_snapshot_chunk(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _serve_snapshot_chunk(self, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_chunk`, which returns raw bytes of a snapshot file. The file contains its own checksum.
 
         The chunk is None if the snapshot has been replaced or never existed.
         """
         op = request.parse(SnapshotChunkOp)
         size = min(op.max_bytes, self._replica.config.page_max_bytes)
-        chunk: bytes | None = None
+        chunk = self._memory_snapshot.read_chunk(op.index, op.term, op.offset, size, now)
         try:
-            chunk = self.files.store.read_chunk(SnapshotMeta(op.index, op.term, 0), op.offset, size)
+            if chunk is None:
+                chunk = self.files.store.read_chunk(SnapshotMeta(op.index, op.term, 0), op.offset, size)
         except DiskFailed:
             newest = self.files.newest
             if newest is not None and (newest.index, newest.term) == (op.index, op.term):

@@ -41,6 +41,12 @@ from danube_raft.wire.term_starts import pack_term_starts, unpack_term_starts
 
 MIN_FSYNCS_PER_UNACKED_WINDOW = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
+FREE_SPACE_DIVISOR = 32
+"""The free space is measured again after this fraction of it was written, because a burst can fill a small volume
+within `space_check_ms`."""
+MIN_BYTES_PER_SPACE_CHECK = 256 << 10
+PURGE_COST_BYTES = 64 << 20
+"""A purge counts as a write of this size, so that on a small volume the space that it frees is noticed at once."""
 
 _MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
 _Job = _MUTATING_JOBS | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
@@ -51,7 +57,7 @@ class LogWriter(Handler):
 
     `mark_file` holds the durable mark of the log in `store`. `snapshot_io` reads and writes snapshot chunks.
     `stopwatch` times the synced writes. `free_bytes` measures the free disk space, which is reported to consensus every
-    `space_check_ms`.
+    `space_check_ms`, and after the log has used a part of that space.
     """
 
     name = LOG
@@ -82,6 +88,7 @@ class LogWriter(Handler):
         self._read_only = boot.read_only
         self._disk_space_check_interval_ms = config.space_check_ms
         self._next_disk_space_check_at = NEVER
+        self._bytes_until_disk_space_check = NEVER
         self._last_write_seq = 0
         self._now = 0
         self._ready = False
@@ -134,10 +141,15 @@ class LogWriter(Handler):
                 raise  # this log is intact
             except Corrupt as error:
                 raise RaftStateLost(error.message) from None
-        if self._measure_free_bytes is not None and now >= self._next_disk_space_check_at:
+        self._bytes_until_disk_space_check -= processed_bytes
+        if self._measure_free_bytes is not None and (
+            now >= self._next_disk_space_check_at or self._bytes_until_disk_space_check < 0
+        ):
             self._next_disk_space_check_at = now + self._disk_space_check_interval_ms
             self._snapshot_io.tick(now)
-            self._send(local.FreeSpace(self._measure_free_bytes(), self._fsync_durations.summarize_recent()))
+            free_bytes = self._measure_free_bytes()
+            self._bytes_until_disk_space_check = max(free_bytes // FREE_SPACE_DIVISOR, MIN_BYTES_PER_SPACE_CHECK)
+            self._send(local.FreeSpace(free_bytes, self._fsync_durations.summarize_recent()))
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
@@ -193,6 +205,7 @@ class LogWriter(Handler):
         elif isinstance(job, local.Purge):
             self._durable_mark_keeper.before_purge(job.index)
             self._store.purge(job.index, LogBase(job.stamp_ms, job.configuration))
+            self._bytes_until_disk_space_check -= PURGE_COST_BYTES
         elif isinstance(job, local.CommitIndex):
             self._durable_mark_keeper.record_commit(job.index)
         elif isinstance(job, local.GetChain):

@@ -32,6 +32,7 @@ from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
+from danube_raft.storage.snapshot_store import locate_snapshot
 from danube_raft.wire import client, features
 from danube_raft.wire.cluster_operations import SnapshotRow, SnapshotTakeOp, StatusOp
 from danube_raft.wire.codec import as_named_tuple
@@ -227,7 +228,8 @@ class BackupScheduler:
     def _take_backup(self, started_at: float) -> None:
         started_at_monotonic = time.monotonic() - max(0.0, time.time() - started_at)
         meta = self._take_snapshot()
-        snapshot_path = locate_store(self._config.data_dir) / SNAPSHOTS_DIR / meta.name
+        snapshot_dir = locate_store(self._config.data_dir) / SNAPSHOTS_DIR
+        snapshot_path = locate_snapshot(snapshot_dir, meta, self._request(StatusOp()).status)
         self._unverified_start_times.add(int(started_at))
         name, address, size_bytes, sha256 = self._call_worker(
             "store_backup", self._view.identity.node_id, started_at, str(snapshot_path), meta.sha256.hex()

@@ -10,7 +10,8 @@ from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import Metric
 
-from danube_raft.wire.status import PEER_MESSAGES_UNSENT, ProcessStatus
+from danube_raft.node.alarms import find_alarms
+from danube_raft.wire.status import PEER_MESSAGES_UNSENT, CoreStatus, ProcessStatus
 
 GRPC_UNARY_LABELS = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
 WATCH_LABELS = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
@@ -97,6 +98,14 @@ def etcd_member_metrics(report: ProcessStatus) -> Iterator[Metric]:
             yield id_metric
             help_text = "1 if this node is a learner, otherwise 0."
             yield _single_value_metric("etcd_server_is_learner", "gauge", help_text, int(member["is_learner"]))
+
+
+def etcd_alarm_metric(status: CoreStatus, node_id: int) -> Metric:
+    """Return etcd's metric of the alarms, from the status of this node."""
+    metric = Metric("etcd_debugging_server_alarms", "1 for each alarm that `etcdctl alarm list` shows.", "gauge")
+    for member_id, kind in find_alarms(status, node_id):
+        metric.add_sample(metric.name, {"server_id": f"{member_id:x}", "alarm_type": kind.upper()}, 1)
+    return metric
 
 
 def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> Metric:

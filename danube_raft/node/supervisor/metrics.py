@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
-from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_member_metrics
+from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
@@ -153,7 +153,10 @@ class NodeCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         native_metrics = {metric.name.removeprefix(METRIC_PREFIX): metric for metric in self._native_metrics()}
         member_metrics = [metric for process in self._view.processes for metric in etcd_member_metrics(process.report)]
-        return [*native_metrics.values(), *derive_etcd_metrics(native_metrics), *member_metrics]
+        alarm_metric = etcd_alarm_metric(
+            self._view.report(CONSENSUS) | self._view.report(KV), self._view.identity.node_id
+        )
+        return [*native_metrics.values(), *derive_etcd_metrics(native_metrics), *member_metrics, alarm_metric]
 
     def _backup_report(self) -> dict[str, object]:
         """The backup status, and the metrics derived from it."""

@@ -9,6 +9,7 @@ from stepped_node import SteppedNode
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
+from danube_raft.node.alarms import find_alarms
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.disk_space import LEADER_TRANSFER_INTERVAL_MS, LEADER_TRANSFER_RETRY_MS, DiskSpace
@@ -74,7 +75,7 @@ def test_last_snapshot_size_raises_low_space_threshold():
     node.receive(LOG, free_space)
     node.receive(KV, local.SnapshotDone(1, 1, bytes(16), 1_501 * MIB, bytes(32), 10, BOOTSTRAP_RECORD.configuration))
     node.receive(LOG, free_space)
-    assert low_space_updates(node) == [True]
+    assert low_space_updates(node) == [False, True]
 
 
 def test_zero_threshold_disables_low_space():
@@ -163,6 +164,39 @@ def test_leader_without_transfer_target_sends_low_space_in_heartbeats():
     assert transfer_targets(node) == [1]
 
 
+def test_leader_lists_running_members_that_are_low_on_space():
+    node = make_leader()
+    run_heartbeats(node, 2)
+    assert node.pop_peer_messages(peer.Heartbeat)[-1][1].low_space_node_ids == (3,)
+    assert find_alarms(node.handler.report(node.now), 2) == [(3, "nospace")]
+    for _ in range(Config().election_max_ms // 100 + 1):
+        node.now += 100
+        node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
+    assert find_alarms(node.handler.report(node.now), 2) == []
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "node_ids"),
+    [
+        (peer.Heartbeat(0, 0, 0, low_space_node_ids=(3,)), [3]),
+        (peer.Heartbeat(0, 0, 0, low_space_node_ids=(2,)), []),
+        (peer.Heartbeat(0, 0, 0, low_space=True), [1]),
+    ],
+    ids=["other member", "outdated report of itself", "leader of 0.4.0"],
+)
+def test_follower_learns_which_members_are_low_on_space(heartbeat, node_ids):
+    node = SteppedConsensus()
+    node.follow(1)
+    node.receive_from_peer(1, heartbeat)
+    assert node.handler.report(node.now)["low_space_node_ids"] == node_ids
+
+
+def test_lack_of_memory_is_an_alarm_of_the_limiting_member():
+    status = {"low_memory": True, "memory_node_id": 3, "etcd_members": [{"node_id": 3, "member_id": 33}]}
+    assert find_alarms(status, 2) == [(33, "nospace")]
+    assert find_alarms(status | {"low_memory": False}, 2) == []
+
+
 def test_follower_reports_leaders_low_space_to_kv_server():
     node = SteppedConsensus()
     node.follow(1)
@@ -234,6 +268,22 @@ def test_low_space_accepts_deletes_and_lease_renewals(low_space_node):
     assert low_space_node.call("get", "/lease")[2] is None, "leases still expire"
 
 
+def test_compaction_as_in_etcd_frees_deleted_values_and_triggers_snapshot():
+    """etcd's Compact keeps the events of the newest revision, and no write can follow them."""
+    node = SteppedNode()
+    for key in ("/big/a", "/big/b"):
+        node.call("put", key, bytes(MIB))
+    node.consensus.receive(LOG, LOW_SPACE, node.now)
+    node.kv.snapshots.request_snapshot(node.now)
+    node.advance(1_000)
+    revision = node.call("delete_prefix", "/big/")[1]
+    node.advance(1_000)
+    assert node.kv.snapshots.files.newest.size > 2 * MIB, "the history is kept until a client compacts it"
+    node.call("compact", revision - 1)
+    node.advance(1_000)
+    assert node.kv.snapshots.files.newest.size < MIB
+
+
 def test_writes_resume_when_space_is_available(low_space_node):
     low_space_node.consensus.receive(LOG, AMPLE_SPACE, low_space_node.now)
     low_space_node.settle()
@@ -241,7 +291,7 @@ def test_writes_resume_when_space_is_available(low_space_node):
 
 
 def test_read_only_node_serves_reads_and_rejects_writes():
-    """A single node's whole log is known to be committed. There is no leader, so linearizable reads get no response."""
+    """A single node's whole log is known to be committed. No other node can lead, so all reads are served."""
     node = SteppedNode()
     node.call("put", "/old", b"v")
     applied_index = node.machine.applied_index
@@ -251,9 +301,7 @@ def test_read_only_node_serves_reads_and_rejects_writes():
     assert node.call("get", "/old", consistency="session")[2][1] == b"v"
     for op, arguments in (("put", ("/new", b"v")), ("delete", ("/old",)), ("compact", (1,))):
         assert node.call(op, *arguments)[0] == NoSpace.code
-    request_id = node.send("get", "/old", timeout_ms=1_000, consistency="linearizable")
-    node.advance(2_000)
-    assert [reply[2] == 0 for reply in node.pop_replies(request_id)] == [False]
+    assert node.call("get", "/old", consistency="linearizable")[2][1] == b"v"
     assert node.machine.applied_index == applied_index
     assert node.status()["read_only"] is True
     node.read_only = False

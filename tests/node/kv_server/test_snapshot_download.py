@@ -2,12 +2,15 @@
 
 import itertools
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
-from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, chain, puts
+from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, chain, put, puts
 
+from danube_raft.config import MIB
 from danube_raft.errors import DiskFailed, NoLeader, NoSpace
-from danube_raft.storage.snapshot_file import SnapshotMeta
+from danube_raft.node.kv_server.memory_snapshot import IDLE_TIMEOUT_MS
+from danube_raft.storage.snapshot_file import SnapshotMeta, read_meta
 from danube_raft.wire import local
 
 REQUEST_IDS = itertools.count(100)
@@ -50,7 +53,18 @@ def test_repeated_snapshot_request_starts_no_second_snapshot(node):
     assert node.pop_sent(local.GetChain) == []
 
 
-def test_repeated_snapshot_request_does_not_shorten_backoff_after_failure(node, monkeypatch):
+def complete_in_memory(node):
+    """Complete a requested snapshot, of which consensus must not learn: it would purge the log."""
+    stored_snapshots = node.stored_snapshots()
+    node.pop_sent(local.SnapshotDone)
+    (chain_request,) = node.pop_sent(local.GetChain)
+    node.receive_from_consensus(local.Chain(chain_request.index, 1, chain(chain_request.index)))
+    node.advance(20)
+    assert node.pop_sent(local.SnapshotDone) == []
+    assert node.stored_snapshots() == stored_snapshots
+
+
+def test_failed_snapshot_is_retried_in_memory(node, monkeypatch):
     """A waiting client polls five times per second, and each poll would fill the disk."""
 
     def fail_write(*_):
@@ -66,12 +80,53 @@ def test_repeated_snapshot_request_does_not_shorten_backoff_after_failure(node, 
     for _ in range(3):
         assert send_request(node, "snapshot_take", 10)[3] is None
         node.advance(200)
-    assert node.pop_sent(local.GetChain) == []
+    complete_in_memory(node)
+    snapshot_row = send_request(node, "snapshot_take", 10)[3]
+    data = send_request(node, "snapshot_chunk", 10, 1, 0)[2]
     node.advance(NO_AUTOMATIC_SNAPSHOTS.snapshot_backoff_max_ms)
-    assert node.complete_snapshot().index == 10
+    snapshot = node.complete_snapshot()
+    assert snapshot_row == (10, 1, snapshot.size_bytes, snapshot.sha256)
+    assert data == node.store.path(SnapshotMeta(10, 1, 0)).read_bytes()
 
 
-def test_read_only_node_serves_only_existing_snapshot(node, tmp_path):
+def test_snapshot_that_would_fill_the_disk_is_held_in_memory_until_idle(node):
+    node.receive_from_consensus(local.SpaceStatus(True, free_bytes=1_000, spare_bytes=0))
+    send_request(node, "snapshot_take")
+    complete_in_memory(node)
+    for _ in range(2):
+        node.advance(IDLE_TIMEOUT_MS - 100)
+        assert send_request(node, "snapshot_chunk", 10, 1, 0)[2]
+    assert read_meta(Path(node.kv.report(node.now)["memory_snapshot_path"])).index == 10
+    node.advance(IDLE_TIMEOUT_MS)
+    assert send_request(node, "snapshot_chunk", 10, 1, 0)[2] is None
+
+
+def test_snapshot_that_fits_neither_disk_nor_memory_fails_at_once(tmp_path):
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, read_only=True, memory_limit_bytes=1_000)
+    node.serve()
+    node.commit(*puts(1, 10))
+    send_request(node, "snapshot_take")
+    complete_in_memory(node)
+    reply = send_request(node, "snapshot_take", 10)
+    assert reply[0] == NoSpace.code
+    assert "neither the disk nor the memory" in reply[2]
+
+
+def test_short_disk_space_triggers_snapshot_without_backoff(tmp_path):
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, snapshot_log_bytes=8 * MIB)
+    node.serve()
+    node.commit(put(1, "/k", bytes(MIB)))
+    node.receive_from_consensus(local.SpaceStatus(False, free_bytes=99 * MIB, spare_bytes=5 * MIB))
+    assert node.pop_sent(local.GetChain) == []
+    node.receive_from_consensus(local.SpaceStatus(False, free_bytes=99 * MIB, spare_bytes=3 * MIB))
+    assert node.complete_snapshot().index == 1
+    node.receive_from_consensus(local.SpaceStatus(True, free_bytes=99 * MIB, spare_bytes=0))
+    node.commit(put(2, "/small"))
+    node.advance(60_000)
+    assert node.pop_sent(local.GetChain) == [], "another snapshot would free nothing"
+
+
+def test_read_only_node_takes_snapshot_in_memory(node, tmp_path):
     send_request(node, "snapshot_take")
     snapshot = node.complete_snapshot()
     node.kv.close()
@@ -79,7 +134,9 @@ def test_read_only_node_serves_only_existing_snapshot(node, tmp_path):
     read_only_node.serve(snapshot.index, snapshot.term)
     assert send_request(read_only_node, "snapshot_take")[3][0] == snapshot.index
     read_only_node.commit(*puts(11, 12))
-    assert send_request(read_only_node, "snapshot_take")[0] == NoSpace.code
+    assert send_request(read_only_node, "snapshot_take")[3] is None
+    complete_in_memory(read_only_node)
+    assert send_request(read_only_node, "snapshot_take")[3][0] == 12
 
 
 def test_snapshot_request_is_not_served_by_older_snapshot_in_progress(node):

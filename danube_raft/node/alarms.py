@@ -1,0 +1,29 @@
+"""The alarms that etcd's clients, probes and metrics see.
+
+Besides the alarms that a client has activated (`kv/alarms.py`), every cause of `NoSpace` is a NOSPACE alarm of the
+member that lacks the space. Such an alarm is derived from the status, so it lasts exactly as long as its cause.
+"""
+
+from __future__ import annotations
+
+from danube_raft.wire.arguments import NO_SPACE_ALARM
+from danube_raft.wire.status import CoreStatus
+
+
+def to_member_id(status: CoreStatus, node_id: int) -> int:
+    """The ID under which etcd's clients see a node; 0 for no node."""
+    members = status.get("etcd_members", ())
+    return next((member["member_id"] for member in members if member["node_id"] == node_id != 0), node_id)
+
+
+def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
+    """Return the member ID and kind of each alarm in the status of a node. A full store is an alarm of that node."""
+    full_node_ids = list(status.get("low_space_node_ids", ()))
+    if status.get("full"):
+        full_node_ids.append(node_id)
+    if status.get("low_memory"):
+        full_node_ids.append(status["memory_node_id"])
+    return sorted(
+        {(member_id, kind) for member_id, kind in status.get("alarms", ())}
+        | {(to_member_id(status, full_node_id), NO_SPACE_ALARM) for full_node_id in full_node_ids}
+    )
