@@ -22,7 +22,7 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
     if status.get("full"):
         full_node_ids.append(node_id)
     if status.get("low_memory"):
-        full_node_ids.append(status["memory_node_id"])
+        full_node_ids.append(status.get("memory_node_id", node_id))
     return sorted(
         {(member_id, kind) for member_id, kind in status.get("alarms", ())}
         | {(to_member_id(status, full_node_id), NO_SPACE_ALARM) for full_node_id in full_node_ids}

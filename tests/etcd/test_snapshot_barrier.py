@@ -10,7 +10,7 @@ from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import snapshot
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.wire.client import REPLY_RESULT
-from danube_raft.wire.cluster_operations import LeadershipPollOp
+from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 
 NO_LEADER, CATCHING_UP, SLOW_APPLY, HEALTHY = (NoLeader, 0), (NoLeader, 2), (Timeout, 2), (None, 2)
 """The error of a linearizable read, and the ID of the leader."""
@@ -20,6 +20,7 @@ class ScriptedClient:
     """Each linearizable read takes one second and uses the next condition. The last condition lasts."""
 
     link = SimpleNamespace(config=Config())
+    is_read_only = False
 
     def __init__(self, conditions, monkeypatch):
         self.conditions = conditions
@@ -30,6 +31,8 @@ class ScriptedClient:
     async def request(self, node_request):
         if isinstance(node_request.operation, LeadershipPollOp):
             return (*[0] * REPLY_RESULT, self.leader_id, 1, "follower")
+        if isinstance(node_request.operation, StatusOp):
+            return (*[0] * REPLY_RESULT, {"read_only": self.is_read_only})
         error, self.leader_id = self.conditions[min(self.seconds, len(self.conditions) - 1)]
         self.seconds += 1
         if error is not None:
@@ -55,3 +58,12 @@ async def test_barrier_waits_out_a_failover(conditions, has_quorum, seconds, mon
 async def test_lagging_node_with_a_leader_fails_the_call(condition, monkeypatch):
     with pytest.raises(EtcdError):
         await snapshot._catch_up_with_leader(ScriptedClient([condition], monkeypatch))
+
+
+async def test_lagging_node_with_a_full_disk_names_the_cause(monkeypatch):
+    client = ScriptedClient([SLOW_APPLY], monkeypatch)
+    client.is_read_only = True
+    with pytest.raises(EtcdError) as raised:
+        await snapshot._catch_up_with_leader(client)
+    assert "the disk of this node is full" in raised.value.text
+    assert client.seconds == 1

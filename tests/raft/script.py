@@ -321,7 +321,7 @@ class Script:
         if not fields.get("offer_index"):
             fields.pop("offer_index", None)
         # Unusual values are printed only when they occur.
-        for field in ("low_space", "memory_capacity_bytes", "memory_node_id", "is_memory_full"):
+        for field in ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full"):
             if not fields.get(field):
                 fields.pop(field, None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())

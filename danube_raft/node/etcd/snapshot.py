@@ -116,7 +116,7 @@ async def _catch_up_with_leader(client: Client) -> bool:
             if error.code not in (NoLeader.code, Timeout.code):
                 raise
             if error.code == Timeout.code or await _has_leader(client):
-                if (await _read_status(client)).get("read_only"):
+                if error.code == Timeout.code and (await _read_status(client)).get("read_only"):
                     raise server_error(Status.RESOURCE_EXHAUSTED, _READ_ONLY_MESSAGE) from None
                 barrier, leader_seen_at = READ_BARRIER, monotonic()
                 if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:
