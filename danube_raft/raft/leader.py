@@ -441,7 +441,9 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
         [
             peer_id
             for peer_id, progress in leader_state.peers.items()
-            if progress.low_space and state.now - progress.replied_at < state.config.election_max_ms
+            # Until a member has reported in this term, the previous leader's list applies.
+            if (peer_id in state.low_space_node_ids if progress.low_space is None else progress.low_space)
+            and state.now - progress.replied_at < state.config.election_max_ms
         ]
     )
     memory = state.cluster_memory
