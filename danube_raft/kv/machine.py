@@ -83,7 +83,7 @@ from danube_raft.wire.entry import (
     ORIGIN_NODE_ID,
     Entry,
 )
-from danube_raft.wire.limits import MAX_KEY_BYTES
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import is_key_collision
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
@@ -126,7 +126,11 @@ class Machine(ReplicatedState):
                 self.origins[node] = (boot_epoch, batch_sequence_number)
             # This is `is_full`, inlined to save two calls per entry.
             self._is_store_full = self.quota_used_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
-            return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
+            batch = commands or unpack_batch(entry.payload)
+            if len(entry.payload) > DEFAULT_MAX_REQUEST_BYTES:
+                # Validating the largest transaction takes seconds.
+                self.history.report_progress()
+            return [self._apply_command(command) for command in batch]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.

@@ -346,6 +346,8 @@ class KvServer(Handler):
             self.admission.check(request)
             if request.key:
                 self.access.check(request)
+            if request.size >= PROGRESS_REQUEST_BYTES:
+                self._report_progress()
             self.admission.check_space(request)
             self._request_handlers[request.fields[OP]](request, now)
         except DanubeRaftError as error:
