@@ -4,6 +4,7 @@ import asyncio
 import errno
 import random
 from time import monotonic
+from types import SimpleNamespace
 
 import pytest
 import zmq.asyncio
@@ -11,7 +12,8 @@ from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.etcd import backlog, node_link
+from danube_raft.node.etcd import backlog, kv, messages, node_link
+from danube_raft.node.etcd.service import Client, Execution
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,
@@ -155,8 +157,23 @@ async def test_rejected_request_is_retried_for_half_of_its_timeout(address, monk
         (request,) = await node.receive(1)
         monkeypatch.setattr(node_link, "monotonic", lambda: monotonic() + 15)
         await node.respond_with_status(request, Overloaded.code)
-        assert await node.reply() == node_link.OVERLOADED_REPLY
+        assert await node.reply() is node_link.BACKLOG_TIMEOUT_REPLY
         assert node.link._queued_bytes == 0
+
+
+@pytest.mark.parametrize(("is_cancelled", "timeouts_ms"), [(False, [7_000, 6_500, 3_250]), (True, [7_000])])
+def test_call_waits_for_room_until_near_its_deadline_or_cancelled(is_cancelled, timeouts_ms):
+    requests, errors = [], []
+    link = SimpleNamespace(request=lambda *arguments: requests.append(arguments[3:]))
+    execution = Execution(Client(link, b"user"), kv.put(messages.PutRequest(key=b"a")), None, errors.append, 10_000)
+    execution.step(None)
+    if is_cancelled:
+        execution.cancel()
+    while not errors:
+        on_reply, *_ = requests[-1]
+        on_reply(node_link.BACKLOG_TIMEOUT_REPLY)
+    assert [timeout_ms for *_, timeout_ms in requests] == timeouts_ms
+    assert [error.text for error in errors] == ["etcdserver: too many requests"]
 
 
 @pytest.fixture

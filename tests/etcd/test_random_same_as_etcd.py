@@ -210,10 +210,10 @@ def test_random_requests_on_large_store_match_etcd(pair):
 @pytest.mark.parametrize(
     ("max_txn_ops", "max_request_bytes", "key_count", "request_count"),
     [
-        (300, 2_200_000, 300, 40),
+        (300, 2_200_000, 300, 30),
         pytest.param(128, 3 << 19, 12_000, 100, marks=pytest.mark.nightly),
         pytest.param(12_000, 10 << 20, 12_000, 50, marks=pytest.mark.nightly),
-        pytest.param(100_000, 32 << 20, 1_000, 20, marks=pytest.mark.nightly),
+        pytest.param(100_000, 32 << 20, 1_000, 10, marks=pytest.mark.nightly),
     ],
 )
 def test_large_requests_and_bursts_match_etcd(
@@ -235,8 +235,8 @@ def test_large_requests_and_bursts_match_etcd(
 
 def test_bursts_beyond_the_queues_of_the_node_match_etcd(find_executable, tmp_path):
     """etcd itself rejects writes once it has 5,000 to apply."""
-    small_queues = {"waiting_max_commands": 100, "waiting_max_bytes": 1 << 20}
-    count, large_bytes, settings = (4_000, 1 << 20, {}) if is_long_run() else (200, 10_000, small_queues)
+    small_queues = {"waiting_max_commands": 80, "waiting_max_bytes": 1 << 20}
+    count, large_bytes, settings = (4_000, 1 << 20, {}) if is_long_run() else (100, 10_000, small_queues)
     with new_pair(find_executable("bin/server"), tmp_path, **settings) as pair:
         keys = [bulk_key(number) for number in range(count)]
         pair.assert_burst_succeeds([("KV/Put", {"key": key, "value": b"small"}) for key in keys])

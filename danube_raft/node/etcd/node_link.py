@@ -99,6 +99,8 @@ RECONNECT_INTERVAL_MS = 20
 CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
+BACKLOG_TIMEOUT_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "a queue of this node is full", None)
+"""The response to a request that has been in the backlog for half of its timeout."""
 _TOO_LARGE_MESSAGE: Final = f"the limit is {MAX_COMMAND_BYTES} bytes after the translation for the node"
 TOO_LARGE_REPLY: Final = (VERSION, 0, RequestTooLarge.code, 0, 0, 0, 0, _TOO_LARGE_MESSAGE, None)
 
@@ -332,7 +334,7 @@ class NodeLink:
         _, reply_deadline, user, request = self._pending_requests[request_id]
         remaining_ms = _remaining_ms(reply_deadline)
         if 2 * remaining_ms < min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS):
-            self.abandon(request_id, OVERLOADED_REPLY)
+            self.abandon(request_id, BACKLOG_TIMEOUT_REPLY)
             return False
         self._dequeue(user, request_id)
         self._enqueue(user, request_id, _pack_with_timeout(request, remaining_ms))

@@ -26,7 +26,7 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.chunks import ChunkedMessage
-from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.node.etcd.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
@@ -53,6 +53,8 @@ After it the call fails with UNAVAILABLE, so that its client tries another node.
 """
 REQUEST_BYTES_PER_ADDED_MS = 256
 """A large request waits longer, because it can take seconds even with a quorum."""
+MIN_TIMEOUT_AFTER_BACKLOG_MS = 2_000
+"""A request that has waited in vain for room in the node waits again if this much is left of its client's deadline."""
 WAIT_UNTIL_CLIENT_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 MAX_DEADLINE_MARGIN_S = 0.5
@@ -234,6 +236,12 @@ class Execution:
         ):
             self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
             return
+        if reply is BACKLOG_TIMEOUT_REPLY and last_request is not None and last_request.timeout_ms is None:
+            self._timeout_ms -= min(self._timeout_ms, self.node_timeout_ms) // 2
+            if self._timeout_ms >= MIN_TIMEOUT_AFTER_BACKLOG_MS and not self._is_cancelled:
+                self._retryable_request = last_request
+                self._send(last_request, self.step)
+                return
         try:
             if reply is None:
                 node_request = next(self._procedure) if turn_error is None else self._procedure.throw(turn_error)
