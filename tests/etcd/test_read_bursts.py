@@ -3,12 +3,15 @@
 With `-s`, the tests print the duration, the peak memory and the latency of a concurrent small get.
 """
 
+import json
 import selectors
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from urllib.parse import unquote
+from urllib.request import urlopen
 
 import hpack
 import psutil
@@ -191,6 +194,19 @@ def test_burst_of_lists(server):
     server.expect("one list behind 10 clients that do not read", (1, 1), 10**7, 150, "Range", **FLEET)
     for connection in unread_connections:
         connection.close()
+
+
+def test_burst_of_json_lists_and_of_writes_that_list(server):
+    server.fill(b"fleet/", 2_000, 5_000)
+
+    def count_records(_):
+        with urlopen(f"http://{server.address}/v3/kv/range", b'{"key": "AA==", "range_end": "AA=="}', 120) as response:
+            return len(json.load(response)["kvs"])
+
+    with ThreadPoolExecutor(30) as pool:
+        assert list(pool.map(count_records, range(30))) == [2_000] * 30
+    steps = [{"request_put": {"key": b"a"}}, {"request_range": FLEET}]
+    server.expect("60 lists in a Txn that writes", (60, 1), 10**7, 200, "Txn", success=steps)
 
 
 def test_store_of_285_mb(server):

@@ -163,6 +163,20 @@ def test_unsent_responses_delay_only_long_reads(port):
     assert {len(call.response.kvs) for call in (waiting, *unread_calls)} == {KEY_COUNT}
 
 
+def test_writes_wait_only_if_they_return_large_ranges(port):
+    unread_calls, put = port.fill_lane(), {"request_put": {"key": b"a"}}
+    assert port.call("Txn", success=[put, {"request_range": {"key": b"a", "range_end": b"b"}}]).response.succeeded
+    assert port.call("Txn", success=[put], failure=[{"request_range": {**ALL_KEYS, "revision": 99}}]).response.succeeded
+    txn = port.start(None, "Txn", success=[put, {"request_range": ALL_KEYS}])
+    delete = port.start(None, "DeleteRange", **ALL_KEYS, prev_kv=True)
+    assert port.call("Range", key=b"a").response.kvs[0].version == 2
+    assert (txn.is_done, delete.is_done) == (False, False)
+    for call in unread_calls:
+        set_reading(call.connection, True)
+    port.settle()
+    assert len(txn.response.responses[1].response_range.kvs) == len(delete.response.prev_kvs) == KEY_COUNT
+
+
 def test_connection_that_does_not_read_delays_only_itself(port):
     LONG_LANE.budget_bytes = 3 * LIST_BYTES
     connection = port.connect(is_reading=False)

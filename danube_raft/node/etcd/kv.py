@@ -11,7 +11,7 @@ from danube_raft.errors import RequestTooLarge
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages, turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
-from danube_raft.node.etcd.large_reads import Reading, has_result, read_in_one_reply, read_in_pages
+from danube_raft.node.etcd.large_reads import Reading, has_result, read_in_one_reply, read_in_pages, take_turn_for_write
 from danube_raft.node.etcd.records import (
     EtcdError,
     check_key,
@@ -307,8 +307,10 @@ def delete(request: Any) -> Procedure:
 
 
 def _delete_range(request: Any) -> Procedure:
+    step = delete_range_step(request)
+    yield from take_turn_for_write((step,))
     try:
-        result, reply = yield from _run_as_single_step_txn(delete_range_step(request))
+        result, reply = yield from _run_as_single_step_txn(step)
     except EtcdError as error:
         if error.code != RequestTooLarge.code or not request.prev_kv:
             raise

@@ -6,23 +6,26 @@
 
 Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
 other steps need no quorum.
+
+A write can run only once. If it returns ranges, step 1 reads those ranges first, and the write waits if they are large.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from typing import Any, Final, TypeAlias, TypeVar
 
-from danube_raft.errors import Compacted
+from danube_raft.errors import Compacted, Uncertain
 from danube_raft.node.etcd import turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.records import EtcdError, with_header
 from danube_raft.node.etcd.service import NodeRequest
 from danube_raft.node.etcd.turns import LONG_LANE, SHORT_LANE, TakeTurn
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp
-from danube_raft.wire.transactions import ReadTxnOp
+from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, ReadTxnOp
 
 MAX_RESTARTS: Final = 5
 """How often a read restarts at the current revision because its revision was compacted. Then the call fails."""
@@ -43,6 +46,31 @@ def read_in_one_reply(operation: GetOp | RangeOp | ReadTxnOp, consistency: str) 
         return reply
     yield TakeTurn(SHORT_LANE)
     return (yield from _read_again(operation._replace(max_bytes=turns.SHORT_READ_BYTES), consistency, reply))
+
+
+def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
+    """Wait for a turn if the ranges that these steps return are large at the moment."""
+    ranges = tuple([read.to_step() for step in steps if (read := _returned_range(step)) is not None])
+    if not ranges:
+        return
+    try:
+        reply = yield NodeRequest(ReadTxnOp((), ranges, (), turns.SMALL_READ_BYTES), STALE, retries_denial=False)
+    except EtcdError as error:
+        # If a range is invalid or denied, only the write shows whether that matters.
+        if error.code == Uncertain.code:
+            raise
+    else:
+        if not has_result(reply):
+            yield TakeTurn(LONG_LANE)
+
+
+def _returned_range(step: Operation[Any]) -> RangeStep | None:
+    """A read of about the size that a step returns, or None if that is at most one record."""
+    if isinstance(step, DeleteRangeStep) and step.prev:
+        return RangeStep(prefix=b"", start=step.start, end=step.end)
+    if isinstance(step, RangeStep) and step.limit != 1 and step.end != key_bytes(step.start or b"") + b"\0":
+        return step
+    return None
 
 
 def _read_again(operation: Operation[Any], consistency: str, earlier_reply: WireReply) -> Reading[WireReply]:

@@ -12,7 +12,8 @@ from typing import Final
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
 from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES, SHORT_LANE
-from danube_raft.node.memory_budget import MAX_RESERVE_BYTES, RESERVE_DIVISOR, apply_limit_setting
+from danube_raft.node.memory_budget import MAX_RESERVE_BYTES, OVERHEAD_BYTES, RESERVE_DIVISOR, apply_limit_setting
+from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.memory import read_counters, read_resource_limits
 from danube_raft.wire.client import REPLY_STATUS, WireReply
@@ -20,6 +21,8 @@ from danube_raft.wire.cluster_operations import StatusOp
 
 RESERVE_BYTES: Final = 2 * MAX_RESERVE_BYTES
 """Twice the reserve at which the store stops growing, so that a read does not make the node reject writes."""
+IDLE_NODE_BYTES: Final = OVERHEAD_BYTES // 2
+"""The part of the sizing rule's overhead that the processes always use."""
 _USAGE_COUNTERS: Final = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
 
 
@@ -40,6 +43,13 @@ class ResponseMemory:
 
     def has_memory_for(self, held_bytes: int) -> bool:
         """Whether a response that holds this many bytes may grow by another page."""
+        if self._has_free_memory(held_bytes):
+            return True
+        # The heap may still hold the memory of earlier responses.
+        trim_heap()
+        return self._has_free_memory(held_bytes)
+
+    def _has_free_memory(self, held_bytes: int) -> bool:
         limit = apply_limit_setting(self._link.config, read_memory_limit())
         if limit is None:
             return True
@@ -50,7 +60,7 @@ class ResponseMemory:
         if self._link.config.memory_limit_bytes:
             # The reply arrives before the next page.
             self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
-            free_amounts.append(limit.limit_bytes - self._store_bytes - held_bytes)
+            free_amounts.append(limit.limit_bytes - IDLE_NODE_BYTES - self._store_bytes - held_bytes)
         reserve_bytes = min(RESERVE_BYTES, 2 * limit.limit_bytes // RESERVE_DIVISOR)
         return all(free_bytes >= reserve_bytes for free_bytes in free_amounts)
 

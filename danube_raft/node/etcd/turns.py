@@ -236,7 +236,7 @@ LONG_LANE: Final = Lane()
 def send_response(call: Rpc, result: Any) -> None:
     """Complete a call with the result of a procedure.
 
-    The response to a write cannot wait for a turn. It gets one at once, or else falls under the limits of the port.
+    An unexpectedly large response to a write gets a turn at once, or else falls under the limits of the port.
     """
     response, turn = result if type(result) is TurnResult else (result, None)
     message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
