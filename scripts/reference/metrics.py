@@ -54,7 +54,7 @@ def list_declared_metrics() -> list[ExportedMetric]:
         # A metric with labels shows them only if it has a sample.
         if name == CONSENSUS:
             report |= {"members": [{"node_id": 2, "lag_entries": 0}], "counters": {PEER_MESSAGES_UNSENT: 1}}
-            report |= {"etcd_members": [{"member_id": 1, "is_learner": False}], "etcd_member_id": 1}
+            report |= {"etcd_members": [{"node_id": 1, "member_id": 1, "is_learner": False}], "etcd_member_id": 1}
         elif name == KV:
             report |= {"request_errors": {"Timeout": 1}, "counters": {CLIENT_CONNECTIONS: 1}}
         process.report = cast("ProcessStatus", report)
