@@ -118,6 +118,17 @@ def test_full_disk_raises_alarm_and_snapshots_are_still_saved(tmp_path, find_exe
         assert (tmp_path / name).stat().st_size > LARGE_VALUE_BYTES
 
 
+def test_delete_and_compact_free_a_full_quota(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with RealNode(tmp_path / "data", etcd_listen=address, quota_bytes=MIB):
+        await_port(address)
+        assert put_until_rejected(address)[1] == NO_SPACE
+        assert list_alarms(address)
+        delete_all(address)
+        until(lambda: not list_alarms(address), "the alarm to clear")
+        assert "header" in put(address, "key")
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size_mib", [512, 256])
@@ -207,7 +218,8 @@ def test_every_port_shows_a_full_member_as_etcd_does(tmp_path, find_executable, 
             until(lambda: 'alarm_type="NOSPACE"' in http_get(address, "/metrics")[1], "the alarm")  # noqa: B023
             assert list_alarms(address) == [{"memberID": member_id, "alarm": "NOSPACE"}]
             accepts_writes = resource == "disk" and address != addresses[2]
-            expected = etcd_without_space | ({"put a b": "(0, ['OK'])"} if accepts_writes else {})
+            healthy = {"put a b": "(0, ['OK'])", "/health": etcd_without_space["/health?exclude=NOSPACE"]}
+            expected = etcd_without_space | (healthy if accepts_writes else {})
             assert observe(find_executable, address) == expected
         assert run(find_executable("bin/etcdctl"), f"--endpoints={addresses[0]}", "alarm", "disarm").returncode == 0
         assert list_alarms(addresses[0])

@@ -17,11 +17,12 @@ from urllib.parse import parse_qs
 
 from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.grpc.exchange import Exchange
+from danube_raft.node.alarms import find_alarms
 from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.service import Client, NodeRequest, parse_status
-from danube_raft.wire.client import LINEARIZABLE, STALE, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
 
@@ -141,12 +142,15 @@ def serve(exchange: Exchange, path: str, client: Client | None, has_leader: bool
 
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
     status_reply = yield NodeRequest(StatusOp())
-    for _, kind in active_alarms(status_reply):
+    status, node_id = parse_status(status_reply), status_reply[REPLY_NODE_ID]
+    # A follower's full disk stops only the writes of its own clients. A load balancer must keep the other members.
+    status["low_space_node_ids"] = list({node_id, status["leader_id"]} & set(status.get("low_space_node_ids", ())))
+    for _, kind in find_alarms(status, node_id):
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
         return (yield from _liveness_read(has_leader))
-    if has_leader and parse_status(status_reply).get("etcd_member_pending"):
+    if has_leader and status.get("etcd_member_pending"):
         return "the member list has yet to show this member's name and URLs"
     can_read = has_leader or _is_read_only_sole_voter(status_reply)
     return (yield from _linearizable_read(can_read)) if can_read else NO_LEADER_REASON

@@ -19,8 +19,8 @@ Deleted values occupy memory until they are compacted. If the store is in the la
 leader therefore compacts retained history, oldest first. It does so only if that can free a quarter of the capacity,
 or lets a full store accept writes again.
 
-etcd's Compact keeps the events of its own revision, which hold the deleted values. If a full disk prevents the next
-revision, no etcd client could free them. The leader then compacts that last revision too.
+etcd's Compact keeps the events of its own revision, and here they hold the values that they replaced. If the quota or a
+full disk prevents the next revision, no etcd client could free those. The leader then compacts that one revision too.
 """
 
 from __future__ import annotations
@@ -37,14 +37,13 @@ from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.kv_server.snapshot_scheduler import MIN_RECLAIM_DIVISOR
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import SpaceStatus
-from danube_raft.wire.records import MOD_REVISION
+from danube_raft.wire.records import MOD_REVISION, VERSION
 from danube_raft.wire.status import KvStatus
 
 HOUSEKEEPING_DELAY_MS = 100
@@ -65,6 +64,8 @@ class Housekeeping(Service):
     ) -> None:
         self.messages = {SpaceStatus: self._on_space_status}
         self._is_disk_low = False
+        self._settled_compaction_revision = 0
+        """A compaction revision beyond which `_find_revision_that_frees_space` does not go."""
         self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
@@ -163,7 +164,7 @@ class Housekeeping(Service):
             pacer.record_proposal(now)
         elif now >= pacer.ready_at:
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
-            revision = revision or self._find_revision_that_frees_memory(now) or self._find_revision_that_frees_disk()
+            revision = revision or self._find_revision_that_frees_memory(now) or self._find_revision_that_frees_space()
             if revision is None:
                 if now < self._retention.grace_ends_at:
                     self.wake(self._retention.grace_ends_at)
@@ -172,13 +173,16 @@ class Housekeeping(Service):
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
 
-    def _find_revision_that_frees_disk(self) -> int | None:
-        """Return the current revision if the disk is nearly full and the history holds only that large revision."""
+    def _find_revision_that_frees_space(self) -> int | None:
+        """Return the revision after the last compaction, if space has run out and that revision replaced values."""
         machine = self._replica.machine
-        if not self._is_disk_low or machine.history.compaction_revision != machine.revision - 1:
+        history, compaction_revision = machine.history, machine.history.compaction_revision
+        if not (self._is_disk_low or machine.is_full) or compaction_revision in (0, self._settled_compaction_revision):
             return None
-        is_worthwhile = machine.history.reclaimable_bytes > max(machine.state_bytes // MIN_RECLAIM_DIVISOR, MIB)
-        return machine.revision if is_worthwhile else None
+        events = history.events[: history.event_position(compaction_revision + 2)]
+        has_replaced_values = any(event[VERSION] != 1 for event in events)
+        self._settled_compaction_revision = compaction_revision + has_replaced_values
+        return compaction_revision + 1 if has_replaced_values else None
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""
