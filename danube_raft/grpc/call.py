@@ -199,6 +199,15 @@ class GrpcCall:
             self.open()
         self.exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message)
 
+    def send_shared(self, head: bytes, tail: bytes) -> None:
+        """Send the message `head + tail` after `open`, without copying a large `tail` that other calls send too."""
+        exchange = self.exchange
+        # The message counts as sent only with its tail.
+        on_sent, exchange.on_sent = exchange.on_sent, ignore
+        exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(head) + len(tail)) + head)
+        exchange.on_sent = on_sent
+        exchange.write(tail)
+
     def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
         self.on_message = self.on_end = ignore
         self.open()

@@ -89,6 +89,8 @@ REQUEST_OVERHEAD_BYTES = 200
 """The overhead that each request counts against `MAX_QUEUE_BYTES` in addition to its packed size."""
 SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
+MAX_BYTES_PER_RECEIVE = 8 << 20
+"""Further responses wait for the next event-loop iteration, so that a stream of large events cannot block the port."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
 WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
@@ -235,6 +237,7 @@ class NodeLink:
         self._lanes = self._writes, self._reads
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
+        self._is_receive_deferred = False
         self._pack = codec.packer()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
         self._open_socket()
@@ -469,16 +472,29 @@ class NodeLink:
         # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
+    def _resume_receive(self) -> None:
+        self._is_receive_deferred = False
+        if not self._socket.closed:
+            self._receive()
+
     def _receive(self) -> None:
+        if self._is_receive_deferred:
+            return
         for lane in self._lanes:
             lane.window.record_in_flight(len(lane.pending_ids))
+        received_bytes = 0
         while zmq.zmq_poll(self._poll_items, 0):
+            if received_bytes >= MAX_BYTES_PER_RECEIVE:
+                self._is_receive_deferred = True
+                self._loop.call_soon(self._resume_receive)
+                return
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
             while frame.more:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             body = frame.bytes
             del frame
+            received_bytes += len(body)
             self._dispatch_replies(body)
         if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import ignore
+from danube_raft.kv.watches import LARGE_EVENT_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import HEADER_IDS
 from danube_raft.node.etcd.service import Client
@@ -137,7 +138,11 @@ class WatchStream:
         link = self.client.link
         self.has_unread_responses = True
         cluster_id, member_id = HEADER_IDS.cluster_id or link.cluster_id, HEADER_IDS.member_id or link.node_id
-        self.call.send(b"".join((encode_header(cluster_id, member_id, link.term, revision), *parts)))
+        parts = encode_header(cluster_id, member_id, link.term, revision), *parts
+        if len(parts[-1]) > LARGE_EVENT_BYTES and isinstance(self.call, GrpcCall):
+            self.call.send_shared(b"".join(parts[:-1]), parts[-1])
+        else:
+            self.call.send(b"".join(parts))
 
     def remove(self, watch: RangeWatch) -> None:
         """Close a watch and free its id."""
