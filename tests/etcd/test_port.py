@@ -134,7 +134,7 @@ def test_watch_with_prev_kv_does_not_exhaust_flow_control_credit(address):
 class FakeLink:
     """A fake node at which a watch is opened and closed."""
 
-    watches = cluster_id = node_id = term = revision = 1
+    cluster_id = node_id = term = revision = 1
     config = Config(etcd_listen="127.0.0.1:2379")
 
     def __init__(self):

@@ -161,6 +161,21 @@ async def test_too_many_pending_watch_requests_fail_call(monkeypatch):
     assert call.link.one_way_requests == [("watch_cancel", number) for number in (1, 2, 3)]
 
 
+@pytest.mark.parametrize("frame", [error_reply(PermissionDenied), CONNECTION_LOST_REPLY, COMPACTED])
+async def test_watches_that_the_node_lacks_count_against_the_limit(monkeypatch, frame):
+    monkeypatch.setattr(stream, "MAX_WATCHES_PER_PORT", 2)
+    call = FakeNodeCall(PATH)
+    for _ in range(3):
+        call.send(create_request={"key": b"a"})
+        call.link.watch_callbacks[-1](frame)
+    assert len(call.link.watch_callbacks) == 2
+    call.send(cancel_request={"watch_id": 0})
+    call.send(create_request={"key": b"a"})
+    assert len(call.link.watch_callbacks) == 3
+    call.client.server.connection_lost()
+    assert starts.start_limiter_for_link(call.link).watch_count == 0
+
+
 async def test_compacted_watch_keeps_id_until_cancelled():
     call = FakeNodeCall(PATH)
     create = {"key": b"a", "start_revision": 1, "watch_id": 7}
@@ -236,7 +251,7 @@ async def test_number_of_concurrent_watch_creations_is_limited(monkeypatch):
     await wait_until(lambda: len(call.link.watch_callbacks) == 6)
     call.link.watch_callbacks[5](progress_frame(5))
     assert [response.watch_id for response in call.take_responses() if response.created] == list(range(6))
-    assert starts.start_limiter_for_link(call.link).queued_count == 0
+    assert not starts.start_limiter_for_link(call.link)._queues_by_call
 
 
 def test_queued_watch_creations_are_served_round_robin_across_streams(monkeypatch):
@@ -254,7 +269,7 @@ def test_queued_watch_creations_are_served_round_robin_across_streams(monkeypatc
     watch_starts.drop_queued_watches("c")
     for name in started:
         watch_starts.finish(name[0], name)
-    assert (started, watch_starts.queued_count) == (["a1", "a2", "b1", "a3", "b2", "a4"], 0)
+    assert (started, watch_starts._queues_by_call) == (["a1", "a2", "b1", "a3", "b2", "a4"], {})
 
 
 async def test_events_are_serialized_once_for_all_watches(monkeypatch):

@@ -366,11 +366,6 @@ class NodeLink:
             if not queue:
                 del self._send_queues[user]
 
-    @property
-    def watches(self) -> int:
-        """The number of watches, including those on overflow connections."""
-        return len(self._watches) + (0 if self._overflow_link is None else self._overflow_link.watches)
-
     def link_for_watch(self) -> NodeLink:
         """Return a connection with capacity for another watch. The node limits the watches per connection."""
         link = self

@@ -30,8 +30,8 @@ class WatchStarts:
         self._starting_watches: set[StartableWatch] = set()
         self._queues_by_call: OrderedDict[object, OrderedDict[StartableWatch, None]] = OrderedDict()
         """By call, and never empty. The first call is next."""
-        self.queued_count = 0
-        """The number of watches in all queues."""
+        self.watch_count = 0
+        """The watches of all calls, which the calls count. It includes those that are waiting to restart."""
 
     def add(self, call: object, watch: StartableWatch) -> None:
         """Start a watch now, or queue it if the window is full."""
@@ -41,11 +41,10 @@ class WatchStarts:
         if call not in self._queues_by_call:
             self._queues_by_call[call] = OrderedDict()
         self._queues_by_call[call][watch] = None
-        self.queued_count += 1
 
     def drop_queued_watches(self, call: object) -> None:
         """Forget the queued starts of a call that has ended."""
-        self.queued_count -= len(self._queues_by_call.pop(call, ()))
+        self._queues_by_call.pop(call, None)
 
     def finish(self, call: object, watch: StartableWatch) -> None:
         """Forget the start of this watch, if there is one, and send the next start."""
@@ -54,7 +53,6 @@ class WatchStarts:
             self._send_next()
         elif watch in self._queues_by_call.get(call, ()):
             del self._queues_by_call[call][watch]
-            self.queued_count -= 1
             if not self._queues_by_call[call]:
                 del self._queues_by_call[call]
 
@@ -62,7 +60,6 @@ class WatchStarts:
         if self._queues_by_call:
             call, queue = self._queues_by_call.popitem(last=False)
             watch, _ = queue.popitem(last=False)
-            self.queued_count -= 1
             if queue:
                 self._queues_by_call[call] = queue
             self._send(watch)

@@ -85,6 +85,7 @@ class WatchStream:
             return
         watch = RangeWatch(self, request.watch_id or self._allocate_id(), request)
         self.watches_by_id[watch.id] = watch
+        self.start_limiter.watch_count += 1
         self._response_queue.append(watch)
         if request.progress_notify:
             self._progress_notifier.subscribe(watch)
@@ -98,7 +99,7 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self.watches_by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self.client.link.watches + self.start_limiter.queued_count >= MAX_WATCHES_PER_PORT:
+        if self.start_limiter.watch_count >= MAX_WATCHES_PER_PORT:
             return TOO_MANY_REQUESTS
         return ""
 
@@ -147,7 +148,8 @@ class WatchStream:
     def remove(self, watch: RangeWatch) -> None:
         """Close a watch and free its id."""
         watch.close()
-        self.watches_by_id.pop(watch.id, None)
+        if self.watches_by_id.pop(watch.id, None) is not None:
+            self.start_limiter.watch_count -= 1
         self.watches_awaiting_credit.discard(watch)
         self._progress_notifier.unsubscribe(watch)
 
