@@ -6,16 +6,20 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from google.protobuf import json_format
 from h2.settings import SettingCodes
 from http2_client import Client as Connection
 from seeds import series
 from stepped_node import SteppedNode
 
 from danube_raft.config import Config
+from danube_raft.errors import FutureRevision
 from danube_raft.grpc.call import GrpcCall, Status
 from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
-from danube_raft.node.etcd import front, kv, messages, response_memory, turns
+from danube_raft.node.etcd import front, gateway, kv, messages, response_memory, turns
+from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.node.etcd.records import translate_error
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.etcd.turns import LONG_LANE, SHORT_LANE
 from danube_raft.node.system.memory import MemoryLimit
@@ -262,6 +266,46 @@ def test_retry_from_an_older_state_is_repeated_with_its_consistency():
     procedure.send((1, 1, 0, 1, 1, 1, 9))
     assert next(procedure).consistency != first_request.consistency
     assert procedure.send((1, 1, 0, 1, 1, 1, 8, None)).consistency == first_request.consistency
+
+
+def test_read_of_a_revision_is_repeated_if_the_node_went_back():
+    procedure = kv.read_range(messages.RangeRequest(key=b"k", revision=9))
+    first_request = next(procedure)
+    procedure.send((1, 1, 0, 1, 1, 1, 9))
+    next(procedure)
+    assert procedure.throw(future_revision_error(8)).consistency == first_request.consistency
+
+
+def test_paused_read_restarts_if_the_node_went_back():
+    procedure = kv.read_range(messages.RangeRequest(**ALL_KEYS))
+    first_request, reply = next(procedure), (1, 1, 0, 1, 1, 1, 9)
+    for _ in range(2):
+        assert isinstance(procedure.send(reply), turns.TakeTurn)
+        next(procedure)
+    procedure.send(reply)
+    assert isinstance(procedure.throw(future_revision_error(8)), turns.TakeTurn)
+    next(procedure)
+    assert procedure.send((1, 1, 0, 1, 1, 1, 8)).consistency == first_request.consistency
+
+
+def future_revision_error(node_revision):
+    return translate_error((1, 1, FutureRevision.code, 1, 1, 1, node_revision, "not reached", node_revision))
+
+
+def test_paged_transaction_is_charged_for_empty_results(port):
+    empty_read = {"request_range": {"key": b"missing"}}
+    LONG_LANE.budget_bytes, LONG_LANE.has_memory_for = 200, lambda _: False
+    last_read = {"request_range": {**ALL_KEYS, "limit": 3}}
+    assert port.call("Txn", success=[empty_read, last_read]).response.succeeded
+    assert port.call("Txn", success=[*[empty_read] * 40, last_read]).status[0] == Status.RESOURCE_EXHAUSTED
+
+
+def test_json_of_serialized_elements_equals_that_of_the_message():
+    ranges = [{"response_range": {"kvs": [{"key": b"k", "value": bytes(size)}]}} for size in (1, CHUNK_BYTES, 2)]
+    expected, message = messages.TxnResponse(responses=ranges), ChunkedMessage(messages.TxnResponse(), "responses")
+    for response in expected.responses:
+        message.add_element(ChunkedMessage(response))
+    assert json_format.Parse(b"".join(gateway._encode_json_parts(message)), messages.TxnResponse()) == expected
 
 
 @pytest.mark.parametrize("sort_target", range(5))

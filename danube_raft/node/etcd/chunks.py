@@ -35,7 +35,7 @@ class ChunkedMessage:
         self.field_name = field_name
         self.items: deque[bytes | ChunkedMessage] = deque(items)
         self.record_bytes = 0
-        """The size of the records that `add_records` has serialized."""
+        """The size of what `add_records` and `add_element` have added."""
 
     def add_records(self, records: Iterable[WireRecord]) -> None:
         """Append records to a field of KeyValue messages."""
@@ -49,6 +49,12 @@ class ChunkedMessage:
                 add_key_value, chunk_bytes = getattr(chunk := message_type(), self.field_name).add, 0
         if chunk_bytes:
             self._add_chunk(chunk)
+
+    def add_element(self, element: ChunkedMessage) -> None:
+        """Append a complete element. A small one is serialized, because its objects take kilobytes."""
+        self.record_bytes += element.size_bytes
+        is_small = element.size_bytes < CHUNK_BYTES
+        self.items.append(self._tag(element) + element.SerializeToString() if is_small else element)
 
     def _add_chunk(self, chunk: Any) -> None:
         self.items.append(data := chunk.SerializeToString())

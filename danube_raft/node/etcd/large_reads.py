@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, Final, TypeAlias, TypeVar
 
-from danube_raft.errors import Compacted, Uncertain
+from danube_raft.errors import Compacted, FutureRevision, Uncertain
 from danube_raft.node.etcd import turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.records import EtcdError, with_header
@@ -28,7 +28,7 @@ from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp
 from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, ReadTxnOp
 
 MAX_RESTARTS: Final = 5
-"""How often a read restarts at the current revision because its revision was compacted. Then the call fails."""
+"""How often a read restarts at the current revision because the node has lost its revision. Then the call fails."""
 
 ResultT = TypeVar("ResultT")
 Reading: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, ResultT]
@@ -74,11 +74,16 @@ def _returned_range(step: Operation[Any]) -> RangeStep | None:
 
 
 def _read_again(operation: Operation[Any], consistency: str, earlier_reply: WireReply) -> Reading[WireReply]:
-    reply = yield NodeRequest(operation, STALE)
-    if reply[REPLY_REVISION] < earlier_reply[REPLY_REVISION]:
-        # The kv-server has restarted, and has not caught up yet.
-        reply = yield NodeRequest(operation, consistency)
-    return reply
+    """Read without a quorum, unless the kv-server has restarted and has not caught up yet."""
+    try:
+        reply = yield NodeRequest(operation, STALE)
+    except EtcdError as error:
+        if error.code != FutureRevision.code or error.details >= earlier_reply[REPLY_REVISION]:
+            raise
+    else:
+        if reply[REPLY_REVISION] >= earlier_reply[REPLY_REVISION]:
+            return reply
+    return (yield NodeRequest(operation, consistency))
 
 
 def read_in_pages(
@@ -93,7 +98,10 @@ def read_in_pages(
             response = yield from read_at(reply[REPLY_REVISION])
         except EtcdError as error:
             # The details are the oldest readable revision. The client may have requested an older one itself.
-            if error.code != Compacted.code or error.details <= reply[REPLY_REVISION] or restart_count == MAX_RESTARTS:
+            was_compacted = error.code == Compacted.code and error.details > reply[REPLY_REVISION]
+            # The node had this revision, so the kv-server has restarted while the read was paused.
+            went_back = error.code == FutureRevision.code
+            if not (was_compacted or went_back) or restart_count == MAX_RESTARTS:
                 raise
             restart_count += 1
         else:
