@@ -83,12 +83,12 @@ from danube_raft.wire.entry import (
     ORIGIN_NODE_ID,
     Entry,
 )
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_KEY_BYTES
+from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import is_key_collision
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import READ
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION
-from danube_raft.wire.transactions import TxnOp, TxnResult
+from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, TxnOp, TxnResult, reporting_validation_progress
 
 
 class Machine(ReplicatedState):
@@ -105,7 +105,7 @@ class Machine(ReplicatedState):
         self._is_store_full = False
         """Whether the state was at its quota before the current entry. Computed once per entry, not per put."""
 
-    def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result] | None:
+    def apply(self, entry: Entry, commands: Sequence[Command | None] | None = None) -> list[Result] | None:
         """Apply one committed entry and return one result per command, in order.
 
         If this node created the batch, it may pass the payload's `commands` to avoid decoding them. Returns None if the
@@ -126,11 +126,10 @@ class Machine(ReplicatedState):
                 self.origins[node] = (boot_epoch, batch_sequence_number)
             # This is `is_full`, inlined to save two calls per entry.
             self._is_store_full = self.quota_used_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
-            batch = commands or unpack_batch(entry.payload)
-            if len(entry.payload) > DEFAULT_MAX_REQUEST_BYTES:
-                # Validating the largest transaction takes seconds.
-                self.history.report_progress()
-            return [self._apply_command(command) for command in batch]
+            if not commands and len(entry.payload) >= MIN_LARGE_TXN_BYTES:
+                with reporting_validation_progress(self.history.report_progress):
+                    commands = unpack_batch(entry.payload)
+            return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.

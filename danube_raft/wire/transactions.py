@@ -26,6 +26,8 @@ deleted, so the order of the writes does not matter.
 import operator
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import chain
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
@@ -49,7 +51,7 @@ from danube_raft.wire.declarations import (
     WireStep,
 )
 from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp, GetResult, PutOp
-from danube_raft.wire.limits import MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
+from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_NESTED_TXN_STEPS, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
 
@@ -81,6 +83,24 @@ STEP_NAME: Final = 0
 """The index of the name in a `WireStep`."""
 
 Branch: TypeAlias = tuple[WireStep, ...]
+
+MIN_LARGE_TXN_BYTES: Final = 64 << 10
+"""A smaller request or batch has too few steps to take much time or memory."""
+_progress_reporter: ContextVar[Callable[[], None]] = ContextVar("progress_reporter", default=lambda: None)
+
+
+@contextmanager
+def reporting_validation_progress(report_progress: Callable[[], None]) -> Iterator[None]:
+    """Make this thread's validators call `report_progress` before each long list and for each nested transaction.
+
+    The largest transaction takes longer to validate than the watchdog allows, and validators receive only a value.
+    """
+    token = _progress_reporter.set(report_progress)
+    try:
+        yield
+    finally:
+        _progress_reporter.reset(token)
+
 
 # ---------------------------------------------------------------- conditions
 
@@ -227,6 +247,7 @@ def count_branch_items(branch: Branch) -> int:
     item_count = len(branch)
     for step in branch:
         if step[STEP_NAME] == TXN:
+            _progress_reporter.get()()
             nested_txn = parse_nested_txn(step)
             item_count += (
                 len(nested_txn.compare) + count_branch_items(nested_txn.then) + count_branch_items(nested_txn.else_)
@@ -339,6 +360,7 @@ def _check_nested_txn(arg_name: str, step: WireArray, depth: int) -> Any:
         raise InvalidArgument(f"{TXN} in {arg_name} takes 2 to 3 arguments, got {len(step) - 1}")
     if depth == MAX_TXN_DEPTH:
         raise TooManyOperations(f"{arg_name} has transactions nested more than {MAX_TXN_DEPTH} deep")
+    _progress_reporter.get()()
     _, conditions, *branches = step
     canonical_branches = [_check_steps(arg_name, branch, depth + 1) for branch in branches]
     return arguments.replace_with_canonical_items(
@@ -351,6 +373,8 @@ def _check_list(arg_name: str, value: Any) -> WireArray:
         raise InvalidArgument(f"{arg_name} must be a list")
     if len(value) > MAX_TXN_STEPS:
         raise TooManyOperations(f"{arg_name} has {len(value)} items; the limit is {MAX_TXN_STEPS}")
+    if len(value) > DEFAULT_MAX_TXN_STEPS:
+        _progress_reporter.get()()
     return value
 
 
@@ -427,6 +451,7 @@ def _collect_writes(arg_name: str, branch: Branch) -> _WriteSet:
     for part, txn in enumerate(nested_txns):
         for nested_branch in filter(None, (txn.then, txn.else_)):
             writes.add_nested(arg_name, _collect_writes(arg_name, nested_branch), part)
+            _progress_reporter.get()()
     writes.check_deletes(arg_name)
     return writes
 

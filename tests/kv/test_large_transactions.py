@@ -6,11 +6,13 @@ from itertools import combinations, product
 import pytest
 from kv_driver import Driver, request
 from line_counter import count_executed_lines
+from payloads import payload
 from seeds import series
 
 from danube_raft import errors
 from danube_raft.kv import transaction
 from danube_raft.wire import features
+from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES
 
 
 def mixed_steps(count):
@@ -46,6 +48,19 @@ def test_read_limits_grow_only_from_their_feature_level(level, monkeypatch):
     assert store.result("txn", (), (("txn", (), (("get", "/small"),) * 100),) * 2)[0] == expected_status
     assert store.result("txn", (), (("get", "/large"),))[0] == expected_status
     assert store.result("txn", (), (("get", "/large"),) * 2)[0] == errors.RequestTooLarge.code
+
+
+@pytest.mark.parametrize("depth", [0, 5])
+def test_replica_reports_progress_while_it_validates(depth):
+    steps = tuple(("put", f"/{number}", bytes(MIN_LARGE_TXN_BYTES // 200)) for number in range(200))
+    for _ in range(depth):
+        steps = (("txn", (), steps),)
+    store, reports = Driver(), []
+    store.machine.history.report_progress = lambda: reports.append(None)
+    store.apply_payload(payload("txn", (), steps))
+    assert len(store.machine.history.records) == 200
+    # One report for the long list, and one for each level in each of the three passes.
+    assert len(reports) >= 1 + 3 * depth
 
 
 KEYS = [f"/{letter}" for letter in "abcdefghijklmnop"]

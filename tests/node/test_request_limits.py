@@ -8,6 +8,7 @@ from stepped_node import SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import MIB, Config
+from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import features
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
@@ -78,3 +79,13 @@ def test_large_write_needs_memory_for_its_copies():
     node = serving_node(RAISED, SmallNode)
     assert node.call("put", "/k", bytes(4 * MIB))[0] == errors.NoSpace.code
     assert node.call("put", "/k", bytes(3 * MIB))[0] == 0
+
+
+def test_node_reports_progress_while_it_validates(monkeypatch):
+    reports = []
+    monkeypatch.setattr(KvServer, "_report_progress", lambda _: reports.append(None))
+    node = serving_node(Config())
+    reports.clear()
+    steps = (("txn", (), (("put", "/k", bytes(1 << 10)),)),) * 100
+    assert node.call("txn", (), (*steps, ("unknown",)))[0] == errors.InvalidArgument.code
+    assert len(reports) >= len(steps)

@@ -60,7 +60,7 @@ from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
 from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.transactions import ReadTxnOp, TxnOp, count_branch_items, longest_list_length
+from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, ReadTxnOp, TxnOp, count_branch_items, longest_list_length
 
 UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
@@ -72,7 +72,6 @@ FIRST_READ_INDEX_ID = 1 << 40
 _OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
 """Their results contain records, so they need the same up-to-date state and permissions as a read."""
 _TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
-MIN_LARGE_TXN_BYTES = 64 << 10
 BYTES_PER_TXN_ITEM = 128
 """A condition or step takes as much memory on its way as this many bytes of a value."""
 

@@ -65,13 +65,14 @@ from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
-from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check
+from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, Request, check
 from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
+from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, reporting_validation_progress
 
 APPLIED_INDEX_REPORT_DELAY_MS = 200
 APPLIED_REPORT_BYTES_DIVISOR = 16
@@ -81,8 +82,6 @@ APPLIED_REPORT_BYTES_DIVISOR = 16
 APPLY_PROGRESS_INTERVAL_NS = 1_000_000_000
 """Interval between progress reports while many entries are applied. After a restart, a single message can contain
 64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
-PROGRESS_REQUEST_BYTES = 64 << 10
-"""A request of this size may be a transaction that takes long to validate."""
 
 
 def _message_bytes(message: FromClient) -> int:
@@ -314,7 +313,7 @@ class KvServer(Handler):
             try:
                 if needs_authentication:
                     self.access.authenticate(key)
-                fields = check(raw_request)
+                fields = check(raw_request) if size < MIN_LARGE_TXN_BYTES else self._check_large(raw_request)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
             except DanubeRaftError as error:
@@ -331,8 +330,6 @@ class KvServer(Handler):
                     timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
                 request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
-                if size >= PROGRESS_REQUEST_BYTES:
-                    self._report_progress()
                 self._serve(request, now)
         if framing_error:
             # The response is a debugging aid for authors of client libraries.
@@ -340,13 +337,20 @@ class KvServer(Handler):
             malformed_request_error = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
             replica.replies.add_error(envelope, 0, replica.machine.revision, malformed_request_error)
 
+    def _check_large(self, raw_request: Any) -> Request:
+        """Validate a request that may be a transaction of many steps."""
+        with reporting_validation_progress(self._report_progress):
+            fields = check(raw_request)
+        self._report_progress()
+        return fields
+
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve, queue or reject a request."""
         try:
             self.admission.check(request)
             if request.key:
                 self.access.check(request)
-            if request.size >= PROGRESS_REQUEST_BYTES:
+            if request.size >= MIN_LARGE_TXN_BYTES:
                 self._report_progress()
             self.admission.check_space(request)
             self._request_handlers[request.fields[OP]](request, now)
