@@ -3,11 +3,14 @@
 from dataclasses import replace
 
 import pytest
+from authenticated_kv import AuthenticatedKv
 from stepped_cluster import ClusterNode, SteppedCluster
+from stepped_kv import ENVELOPE
 from stepped_node import SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import MIB, Config
+from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import features
@@ -89,3 +92,20 @@ def test_node_reports_progress_while_it_validates(monkeypatch):
     steps = (("txn", (), (("put", "/k", bytes(1 << 10)),)),) * 100
     assert node.call("txn", (), (*steps, ("unknown",)))[0] == errors.InvalidArgument.code
     assert len(reports) >= len(steps)
+
+
+def test_user_cannot_claim_the_exemption_of_the_etcd_port(tmp_path):
+    node = AuthenticatedKv(tmp_path)
+    user_key = node.add_user("alice", read=("/",))
+    reads = "read_txn", 1, (), (("get", "/k"),) * (DEFAULT_MAX_TXN_STEPS + 1)
+    envelope = ENVELOPE[0], pack_caller(Credentials(True).pack()), b""
+    for key in (user_key, node.kv.replica.identity.key):
+        node.send_and_run(*reads, key=key, envelope=envelope, consistency="stale")
+    assert [reply[0] for reply in node.replies(1)] == [errors.TooManyOperations.code, 0]
+
+
+def test_read_is_not_the_retry_of_a_write():
+    node = serving_node(Config())
+    assert node.call("put", "/k", b"", client_id=7, serial=1)[0] == 0
+    reads = "read_txn", (), (("get", "/k"),) * (DEFAULT_MAX_TXN_STEPS + 1)
+    assert node.call(*reads, client_id=7, serial=1)[0] == errors.TooManyOperations.code

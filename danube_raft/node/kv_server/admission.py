@@ -36,6 +36,7 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
 from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
+from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -89,7 +90,7 @@ def _weigh_write(request: ClientRequest) -> int:
 class Admission(Service):
     """Admits or rejects requests, and tracks whether the node has caught up."""
 
-    def __init__(self, replica: Replica, memory: MemoryMonitor, batches: BatchQueue) -> None:
+    def __init__(self, replica: Replica, access: Access, memory: MemoryMonitor, batches: BatchQueue) -> None:
         self.messages = {
             ReadReady: self._on_read_ready,
             SpaceStatus: self._on_space_status,
@@ -97,6 +98,7 @@ class Admission(Service):
         }
         self.caught_up = False
         self._replica = replica
+        self._access = access
         self._memory = memory
         self._batches = batches
         self._max_request_bytes = replica.config.native_max_request_bytes
@@ -154,7 +156,7 @@ class Admission(Service):
         is_too_large = is_write and request.size > self._max_request_bytes
         if not is_too_large and op_count <= self._max_txn_ops:
             return
-        if request.size <= MAX_COMMAND_BYTES and self._is_admitted_elsewhere(request):
+        if request.size <= MAX_COMMAND_BYTES and self._is_admitted_elsewhere(request, is_write):
             return
         if is_too_large:
             raise RequestTooLarge(
@@ -165,10 +167,12 @@ class Admission(Service):
             "(max_txn_ops)"
         )
 
-    def _is_admitted_elsewhere(self, request: ClientRequest) -> bool:
+    def _is_admitted_elsewhere(self, request: ClientRequest, is_write: bool) -> bool:
         """Whether the etcd port has applied the limits in etcd's terms, or this is the retry of an applied write."""
-        if any(unpack_caller(request.envelope)):
+        if any(unpack_caller(request.envelope)) and self._access.can_forward_client_host(request.key):
             return True
+        if not is_write:
+            return False
         client_id, serial = request.fields[CLIENT_ID] or 0, request.fields[SERIAL]
         if serial is None:
             return False

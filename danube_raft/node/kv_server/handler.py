@@ -139,7 +139,7 @@ class KvServer(Handler):
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.watches = WatchService(replica, read_queue, self.access)
         self.writes = WriteService(replica, self.access, read_queue)
-        self.admission: Admission = Admission(replica, self._memory, self.writes.batches)
+        self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
         self.deletes = DeleteService(replica, self.writes)
         self._housekeeping = Housekeeping(replica, self.writes, lambda: self.admission.caught_up, self._memory)
