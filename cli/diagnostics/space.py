@@ -81,7 +81,7 @@ def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
 
 
 def check_history_fits_quota(statuses: Iterable[NodeStatus], quota_bytes: int) -> list[Finding]:
-    """Warn if overwrites alone can fill the store, because the quota never triggers a compaction."""
+    """Warn if overwrites alone can fill the store, because the quota does not shorten the history."""
     history_max_bytes = max((status.get("history_max_bytes", 0) for status in statuses), default=0)
     if HISTORY_OVERSHOOT_FACTOR * history_max_bytes < quota_bytes:
         return []

@@ -20,7 +20,7 @@ leader therefore compacts retained history, oldest first. It does so only if tha
 or lets a full store accept writes again.
 
 etcd's Compact keeps the events of its own revision, and here they hold the values that they replaced. If the quota or a
-full disk prevents the next revision, no etcd client could free those. The leader then compacts that one revision too.
+full disk prevents the next revision, no etcd client could free those. The leader then compacts that last revision too.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import SpaceStatus
-from danube_raft.wire.records import MOD_REVISION, VERSION
+from danube_raft.wire.records import MOD_REVISION
 from danube_raft.wire.status import KvStatus
 
 HOUSEKEEPING_DELAY_MS = 100
@@ -64,8 +64,6 @@ class Housekeeping(Service):
     ) -> None:
         self.messages = {SpaceStatus: self._on_space_status}
         self._is_disk_low = False
-        self._settled_compaction_revision = 0
-        """A compaction revision beyond which `_find_revision_that_frees_space` does not go."""
         self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
@@ -174,15 +172,13 @@ class Housekeeping(Service):
         self.wake(pacer.ready_at)
 
     def _find_revision_that_frees_space(self) -> int | None:
-        """Return the revision after the last compaction, if space has run out and that revision replaced values."""
+        """Return the current revision if space has run out, and the history holds only what that revision replaced."""
         machine = self._replica.machine
-        history, compaction_revision = machine.history, machine.history.compaction_revision
-        if not (self._is_disk_low or machine.is_full) or compaction_revision in (0, self._settled_compaction_revision):
-            return None
-        events = history.events[: history.event_position(compaction_revision + 2)]
-        has_replaced_values = any(event[VERSION] != 1 for event in events)
-        self._settled_compaction_revision = compaction_revision + has_replaced_values
-        return compaction_revision + 1 if has_replaced_values else None
+        history = machine.history
+        is_last_revision_kept = 0 < history.compaction_revision == history.revision - 1
+        if is_last_revision_kept and history.reclaimable_bytes and (self._is_disk_low or machine.is_full):
+            return history.revision
+        return None
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""

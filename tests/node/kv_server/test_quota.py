@@ -5,8 +5,9 @@ import logging
 import pytest
 from payloads import payload
 from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
+from stepped_node import SteppedNode
 
-from danube_raft.config import load
+from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid, ProtocolVersion
 from danube_raft.node.kv_server.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
 from danube_raft.wire import local
@@ -134,3 +135,14 @@ def test_node_without_the_setting_neither_proposes_nor_warns(tmp_path, caplog):
 def test_setting_outside_the_range_is_rejected(value):
     with pytest.raises(ConfigInvalid, match="quota_bytes"):
         load(None, {"quota_bytes": value})
+
+
+def test_lowering_the_quota_keeps_the_history_after_a_compaction():
+    node = SteppedNode(Config())
+    node.advance(3_000)
+    revisions = [node.call("put", "/k", bytes(MIB // 2))[1] for _ in range(4)]
+    assert node.call("compact", revisions[0])[0] == node.call("quota_set", MIB)[0] == 0
+    assert node.call("delete", "/k")[0] == 0
+    node.advance(3_000)
+    assert node.machine.is_full
+    assert node.machine.history.compaction_revision == revisions[0]
