@@ -32,6 +32,10 @@ def test_huge_array_header_allocates_little_memory():
     assert peak_bytes(NESTED_ARRAY_HEADERS) < 4 << 20
 
 
+def test_nested_headers_within_the_item_limit_allocate_little_memory():
+    assert peak_bytes(codec.array_header(MAX_ARRAY_ITEMS) * 1_000) < 4 << 20
+
+
 def test_decoding_message_with_million_empty_maps_uses_little_memory():
     """An empty map is one byte in a message and 64 in memory, so this body would take 140 MiB."""
     array_of_maps = b"\xdc\x03\xe8" + b"\x80" * 1_000

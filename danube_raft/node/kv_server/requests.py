@@ -34,6 +34,8 @@ from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, M
 
 MAX_ARRAY_ITEMS = MAX_TXN_STEPS
 """Maximum length of an array in a request. The longest valid array is a branch of a transaction."""
+MAX_UNVERIFIED_ARRAY_ITEMS = 1_024
+"""The decoder allocates for the items that a header claims, so longer arrays are decoded only from a complete body."""
 
 
 class ClientRequest(NamedTuple):
@@ -84,11 +86,11 @@ class BodySplitter:
         self._max_requests = config.body_max_requests
         self._unpacker = self._new_unpacker()
 
-    def _new_unpacker(self) -> msgpack.Unpacker:
+    def _new_unpacker(self, max_array_items: int = MAX_UNVERIFIED_ARRAY_ITEMS) -> msgpack.Unpacker:
         return msgpack.Unpacker(
             use_list=False,
             max_ext_len=0,
-            max_array_len=MAX_ARRAY_ITEMS,
+            max_array_len=max_array_items,
             max_buffer_size=self._max_bytes,
             **codec.REJECT_MAPS_OPTIONS,
         )
@@ -96,16 +98,31 @@ class BodySplitter:
     def split(self, body: bytes) -> tuple[list[tuple[Any, int]], str]:
         """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
         requests: list[tuple[Any, int]] = []
-        framing_error = self._split(body, requests)
+        framing_error = self._split(self._unpacker, body, requests)
         if framing_error or len(body) > GUARANTEED_FRAME_BYTES:
             # The decoder stopped somewhere inside the invalid part, or its buffer has grown and would never shrink.
             self._unpacker = self._new_unpacker()
+        if framing_error and self._is_complete(body):
+            requests.clear()
+            framing_error = self._split(self._new_unpacker(MAX_ARRAY_ITEMS), body, requests)
         return requests, framing_error
 
-    def _split(self, body: bytes, requests: list[tuple[Any, int]]) -> str:
+    def _is_complete(self, body: bytes) -> bool:
+        """Whether the requests of a body have all the items that their headers claim. This creates no objects."""
+        unpacker = self._new_unpacker(MAX_ARRAY_ITEMS)
+        try:
+            unpacker.feed(body)
+            for _ in range(self._max_requests):
+                if unpacker.tell() == len(body):
+                    break
+                unpacker.skip()
+        except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
+            return False
+        return True
+
+    def _split(self, unpacker: msgpack.Unpacker, body: bytes, requests: list[tuple[Any, int]]) -> str:
         if not body:
             return "empty"
-        unpacker = self._unpacker
         body_offset = unpacker.tell()
         request_end = 0
         try:
