@@ -67,8 +67,8 @@ def check_write(request: Request, feature_level: int, size_bytes: int = 0) -> No
 def feature_level_error(use: str, feature: int, details: str | None = None) -> ProtocolVersion:
     """Build the error for a use of a feature that the cluster lacks."""
     return ProtocolVersion(
-        f"{use} needs feature level {feature}, which the cluster reaches after all nodes run this version; "
-        "`danube-raft node status -o simple` shows the level",
+        f"{use} needs feature level {feature}, which the cluster reaches at the first digest after all nodes run this "
+        "version; `danube-raft digest` runs one, and `danube-raft node status -o simple` shows the level",
         details,
     )
 
