@@ -348,6 +348,7 @@ def _metrics():
         etcd=processes[3:],
         backup=backup,
         has_etcd_port=True,
+        report=lambda _: {"full": True},
         dropped_log_lines=lambda: {"log_lines_dropped": 0},
         last_restart=SimpleNamespace(process="etcd", cause="PortInUse"),
     )

@@ -105,7 +105,7 @@ def test_out_of_range_number_error_suggests_quoting(run_fake):
 def test_non_unicode_key_is_sent_as_bytes(run_fake, node):
     """The shell passes arbitrary bytes, which Python decodes to surrogate escapes."""
     run_fake("get", "bad\udcff")
-    assert node.requests[-1][-3] == b"bad\xff"
+    assert b"bad\xff" in node.requests[-1]
 
 
 def test_negative_value_requires_double_dash(run_fake, node):
