@@ -120,8 +120,10 @@ def _starts_real_nodes(item):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Mark the tests of real nodes, and run the files with the longest tests first, so that all workers of pytest-xdist
-    finish at about the same time.
+    """Mark the tests of real nodes, and order the files for pytest-xdist.
+
+    Files with real nodes often wait, so they alternate with slow files that compute. The quick files come last, so that
+    all workers finish at about the same time.
     """
     ranks = Counter()
     for item in items:
@@ -129,5 +131,9 @@ def pytest_collection_modifyitems(items):
             item.add_marker("process")
         rank = 2 * bool(item.get_closest_marker("process")) + bool(item.get_closest_marker("slow"))
         ranks[item.path] = max(ranks[item.path], rank)
-    # Within a rank, the last files have the longest tests.
-    items.sort(key=lambda item: (ranks[item.path], item.path), reverse=True)
+    positions = dict.fromkeys(ranks, 1.0)
+    for group in ((1,), (2, 3)):
+        # Within a group, the last files have the longest tests.
+        paths = sorted((path for path in ranks if ranks[path] in group), reverse=True)
+        positions |= {path: number / len(paths) for number, path in enumerate(paths)}
+    items.sort(key=lambda item: (positions[item.path], item.path))
