@@ -91,15 +91,16 @@ def test_node_exports_exactly_the_declared_metrics(reports):
     A metric whose key no process reports would be missing here.
     """
     actual, expected = parse_metrics(reports.page), list_declared_metrics()
-    # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
-    actual = [item._replace(labels=("kind",)) if item.name == "danube_raft_refused_total" else item for item in actual]
+    # These metrics have a sample, and so their labels, only after a rejected message or during an alarm.
+    late_labels = {"danube_raft_refused_total": ("kind",), "etcd_debugging_server_alarms": ("alarm_type", "server_id")}
+    actual = [item._replace(labels=late_labels.get(item.name, item.labels)) for item in actual]
     assert actual == expected
 
 
 @pytest.mark.process
 def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
-    assert reports.status.keys() == NodeStatus.__annotations__.keys()
+    assert reports.status.keys() == NodeStatus.__annotations__.keys() - {"memory_snapshot_path"}
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
     failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
     assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys

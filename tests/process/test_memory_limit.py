@@ -149,19 +149,16 @@ def test_restart_names_the_failed_process_and_the_cause(tmp_path, process_name, 
         assert node.count_in_log(log_pattern) == node.count_in_log("; restarting") == 1, node.log_path.read_text()
 
 
-def test_etcd_process_restarts_if_a_response_does_not_fit(tmp_path):
+def test_etcd_process_restarts_if_a_request_does_not_fit(tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     all_keys = {"key": "AA==", "range_end": "AA=="}
-    with RealNode(tmp_path / "data", etcd_listen=address) as node, node.store() as store:
-        for number in range(40):
-            store.put(f"/fill/{number}", VALUE)
+    with RealNode(tmp_path / "data", etcd_listen=address, max_request_bytes=16 * MIB) as node, node.store() as store:
+        store.put("/key", VALUE)
         process = node.child("etcd")
-        # Enough to collect the records, but not to encode them as JSON.
-        limit_bytes = process.memory_info().data + 130 * MIB
+        # Enough to receive the request, but not to decode it.
+        limit_bytes = process.memory_info().data + 30 * MIB
         process.rlimit(resource.RLIMIT_DATA, (limit_bytes, limit_bytes))
-        assert "responses" not in post_json(address, "kv/txn", success=[{"request_range": {**all_keys, "limit": 20}}])
+        assert "header" not in post_json(address, "kv/put", key="YQ==", value="A" * 16 * MIB)
         until(lambda: node.count_in_log("etcd .* out of memory.*; restarting it"), "the cause in the log")
-        assert (
-            until(lambda: post_json(address, "kv/range", count_only=True, **all_keys).get("count"), "a count") == "40"
-        )
+        assert until(lambda: post_json(address, "kv/range", count_only=True, **all_keys).get("count"), "a count") == "1"
         assert not node.count_in_log("restarting the core processes")
