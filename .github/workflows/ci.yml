@@ -15,8 +15,8 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
-    # The tests run as root in a privileged container, because some of them mount file systems, create namespaces or
-    # trace processes.
+    # The tests run as root in a privileged container, because some of them mount file systems, create namespaces,
+    # trace processes or, in the nightly job `launchers`, boot systemd.
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
