@@ -23,7 +23,7 @@ NEWEST = ETCD_VERSIONS[-1]
 CLUSTER_SIZE = 3 if is_long_run() else 2
 SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
     rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
-    (GUIDES / "etcd-data.md").read_text() + (GUIDES / "upgrade.md").read_text(),
+    (GUIDES / "etcd-swap.md").read_text() + (GUIDES / "upgrade.md").read_text(),
     re.DOTALL,
 )
 
