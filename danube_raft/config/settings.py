@@ -392,7 +392,8 @@ class Config:
             "above 2 GiB.")
     snapshot_tail_entries: int = setting(SNAPSHOTS, 1_000, low=0,
         doc="Number of log entries retained before the newest snapshot, so that a follower that lags slightly can "
-            "catch up from the log. Also the maximum lag at which a learner can be promoted.")
+            "catch up from the log. The log always reaches back to the older snapshot too. Also the maximum lag at "
+            "which a learner can be promoted.")
     snapshot_tail_bytes: int = setting(SNAPSHOTS, 16 * MIB, low=0,
         doc="Approximate limit on the total size of the entries that `snapshot_tail_entries` retains. The default "
             "is at most 1/64 of the volume.")
