@@ -21,7 +21,7 @@ from .options import EtcdOptions
 from .values import Url, parse_url
 
 IPV4_WILDCARD = "0.0.0.0"  # noqa: S104 -- compared, not bound
-ROUTE_TABLE = Path("/proc/net/route")
+ROUTE_TABLE = Path("/proc/self/net/route")
 
 
 def translate_client_urls(options: EtcdOptions) -> dict[str, Any]:

@@ -51,7 +51,7 @@ from danube_raft.node.supervisor.http_port import serve_health
 from danube_raft.node.supervisor.probe_process import ProbeProcess
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
-from danube_raft.node.supervisor.view import NodeView
+from danube_raft.node.supervisor.view import BOOTSTRAPPING, NodeView
 from danube_raft.node.system import logs
 from danube_raft.node.system.child_process import ERROR, read_request, send_message
 from danube_raft.node.system.fork_server import ForkServer
@@ -59,6 +59,7 @@ from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.output import relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
+from danube_raft.node.system.syscall_filter import check_syscall_filter
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.loop import Loop
@@ -218,7 +219,7 @@ def ensure_cluster(
 
 
 def _prepare_member_dir(
-    config: Config, stop_descriptors: tuple[int, ...], known_keys: tuple[ClusterKey, ...], systemd: Systemd
+    config: Config, stop_descriptors: tuple[int, ...], known_keys: tuple[ClusterKey, ...], view: NodeView
 ) -> bool:
     """Move, convert or create the store in `member`. False if the node was stopped first. Raises Fatal."""
     data_dir = ConvertedDir(config.data_dir)
@@ -229,10 +230,11 @@ def _prepare_member_dir(
         if data_dir.migrate_store():
             log.info("moved the store into %s; before a downgrade, see docs/guides/upgrade.md", data_dir.member_dir)
         if data_dir.needs_conversion():
-            return _convert_etcd_data(config, data_dir, stop_descriptors, known_keys, systemd)
+            return _convert_etcd_data(config, data_dir, stop_descriptors, known_keys, view)
         data_dir.create_store_dir()
         return True
     finally:
+        view.wait_reason = str
         data_dir.release()
 
 
@@ -241,20 +243,18 @@ def _convert_etcd_data(
     data_dir: ConvertedDir,
     stop_descriptors: tuple[int, ...],
     known_keys: tuple[ClusterKey, ...],
-    systemd: Systemd,
+    view: NodeView,
 ) -> bool:
     # Imported lazily, because the supervisor would otherwise keep the state machine's modules in memory.
     from danube_raft.node.bootstrap.conversion.phase import StartContext, convert_data_dir  # noqa: PLC0415
-
-    view = NodeView()
 
     def show_wait_reason(wait_reason: Callable[[], str]) -> None:
         view.wait_reason = wait_reason
 
     provide_keys = partial(provide_cluster_keys, known_keys=known_keys, list_recipients=lambda: None, view=view)
-    systemd.notify_status("converting etcd's data")
+    show_wait_reason(lambda: "inspecting etcd's data")
     with serve_health(config, view):
-        context = StartContext(stop_descriptors, provide_keys, show_wait_reason, systemd.extend_start_timeout)
+        context = StartContext(stop_descriptors, provide_keys, show_wait_reason)
         return convert_data_dir(config, data_dir, context)
 
 
@@ -301,6 +301,7 @@ def serve(config: Config, application_pipe: int | None = None, view: NodeView | 
 
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
     """
+    check_syscall_filter()
     systemd = Systemd(embedded=application_pipe is not None)
     with closing(ForkServer()) as fork_server:
         fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
@@ -315,13 +316,14 @@ def _supervise(
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
     stop_descriptors = (stop_request.descriptor,)
+    systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
     config = resolve_config(config, original_umask)
     check_libzmq()
     check_backup_settings(config)
     known_keys = read_cluster_keys(config)
     with ExitStack() as running:
         probe_process = running.enter_context(closing(ProbeProcess(config)))
-        if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, known_keys, systemd):
+        if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, known_keys, view):
             return stop_request.exit_code
 
         data_dir = running.enter_context(locked_data_dir(config, inheritable=True))
@@ -329,7 +331,6 @@ def _supervise(
         check_ports_are_free(config)
         os.chdir(config.data_dir)
 
-        systemd.notify_status("waiting for its seed nodes")
         running.enter_context(serve_health(config, view))
         keys = running.enter_context(
             provide_cluster_keys(config, data_dir, stop_descriptors, known_keys, lambda: view.key_recipients, view)

@@ -22,9 +22,8 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-import psutil
-
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
+from danube_raft.process_stat import read_process_stat
 from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error, exists
 from danube_raft.storage.ownership import (
     describe_wrong_owner,
@@ -120,7 +119,7 @@ class LockedDir:
         pid = os.getpid()
         holder = {
             "pid": pid,
-            "started": psutil.Process(pid).create_time(),
+            "started": read_process_stat(pid).started_at_s,
             "node_id": node_id,
             "raft_address": raft_address,
             "client_address": client_address,
@@ -238,13 +237,12 @@ def _read_lock_holder(descriptor: int) -> dict[str, Any]:
 def _is_holder_alive(holder: dict[str, Any]) -> bool:
     """Whether the process that took the lock still runs; true if that cannot be determined."""
     pid, process_start_time = holder.get("pid"), holder.get("started")
-    if type(pid) is not int or not isinstance(process_start_time, int | float):
+    if type(pid) is not int or pid < 0 or not isinstance(process_start_time, int | float):
         return True
     try:
-        process = psutil.Process(pid)
-        is_same_process = abs(process.create_time() - process_start_time) <= PROCESS_START_TOLERANCE_S
-        return is_same_process and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
+        process = read_process_stat(pid)
+    except (FileNotFoundError, ProcessLookupError):
         return False
-    except (psutil.Error, ValueError):
+    except OSError:
         return True
+    return abs(process.started_at_s - process_start_time) <= PROCESS_START_TOLERANCE_S and not process.is_zombie

@@ -165,7 +165,6 @@ class ConversionHost(Host):
             Offer(self.read_report().pack(), 1, 1 << 40, 1 << 40, True),
             lambda revision_ranges: ModelHasher(self, revision_ranges),
             lambda task: ModelConverter(self, task),
-            lambda _database_bytes: None,
             world.random.randrange,
             lambda: world.now,
         )

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
-import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -26,6 +26,8 @@ from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
 from danube_raft.node.supervisor.view import NodeView
+from danube_raft.node.system.memory import read_counters
+from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
 
@@ -163,7 +165,7 @@ class NodeCollector(Collector):
         status = self._view.backup
         if not status:
             return {}
-        last_backup_time_s = status["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
+        last_backup_time_s = status["backup_at_ms"] / 1_000 or read_process_stat(self._supervisor_pid).started_at_s
         return {
             **status,
             "backup_age_seconds": max(0, round(time.time() - last_backup_time_s)),
@@ -256,21 +258,17 @@ class NodeCollector(Collector):
         pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in process_views.items()}}
         for name, pid in pids.items():
             try:
-                process = psutil.Process(pid)
-                resident_bytes, cpu_times = _read_resident_bytes(process), process.cpu_times()
-            except psutil.Error:
+                cpu_metric.add_metric([name], read_process_stat(pid).cpu_ms / 1_000)
+            except OSError:
                 continue
-            memory_metric.add_metric([name], resident_bytes)
-            cpu_metric.add_metric([name], cpu_times.user + cpu_times.system)
+            memory_metric.add_metric([name], _read_resident_bytes(pid))
         yield from (up_metric, memory_metric, cpu_metric)
 
 
-def _read_resident_bytes(process: psutil.Process) -> int:
+def _read_resident_bytes(pid: int) -> int:
     """Return the PSS, or the RSS if the kernel withholds the PSS, as it does from a process with capabilities."""
-    try:
-        return process.memory_full_info().pss
-    except psutil.AccessDenied:
-        return process.memory_info().rss
+    pss_kib = read_counters(Path(f"/proc/{pid}/smaps_rollup")).get("Pss")
+    return 1_024 * (pss_kib or read_counters(Path(f"/proc/{pid}/status")).get("VmRSS", 0))
 
 
 def _alarm_metric(report: ProcessStatus) -> Metric:

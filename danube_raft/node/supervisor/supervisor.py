@@ -53,6 +53,7 @@ from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
+from danube_raft.process_stat import read_main_thread_cpu_ms
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
@@ -263,10 +264,13 @@ class Supervisor:
             self._publish_status()
             if is_stop_requested:
                 return None
-            if now - previous_check_at > SUPERVISOR_STALL_THRESHOLD_MS + self._config.progress_ms:
-                # The supervisor itself was paused, so missing progress reports do not show that a child is stuck.
-                for view in (*(child.view for child in self._children), *self._etcd_process.view):
+            # If the supervisor itself was paused, missing progress reports do not show that a child is stuck.
+            was_paused = now - previous_check_at > SUPERVISOR_STALL_THRESHOLD_MS + self._config.progress_ms
+            for view in (*(child.view for child in self._children), *self._etcd_process.view):
+                if was_paused:
                     view.last_progress_at = now
+                if not view.ready:
+                    view.record_cpu_time(now, read_main_thread_cpu_ms(view.pid))
             previous_check_at = now
             if restart := self._etcd_process.monitor(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))

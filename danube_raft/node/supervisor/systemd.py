@@ -2,13 +2,22 @@
 
 The node reports readiness when it first serves clients, including on its etcd port. The systemd watchdog monitors the
 supervisor, which monitors the other processes.
+
+Until then, the node extends the start timeout. A restart would not bring the other members sooner, and would repeat
+a conversion or the loading of the data from the beginning.
 """
 
 from __future__ import annotations
 
 import os
+import select
 import socket
+import threading
+from collections.abc import Callable
 from contextlib import suppress
+
+START_REPORT_INTERVAL_MS = 500
+START_TIMEOUT_EXTENSION_MS = 90_000
 
 
 class Systemd:
@@ -25,17 +34,31 @@ class Systemd:
         self._has_watchdog = os.environ.pop("WATCHDOG_USEC", "").isdigit()
         os.environ.pop("WATCHDOG_PID", None)
         self._status = ""
+        self._is_ready = False
         self._next_watchdog_ping_at = 0
         self._must_resend_ready = False
         """Whether READY=1 must be retried because systemd's queue was full. systemd would otherwise wait forever."""
 
     def notify_ready(self) -> None:
         """Report that the node is serving."""
+        self._is_ready = True
         self._must_resend_ready = not self._send("READY=1")
 
-    def extend_start_timeout(self, duration_ms: int) -> None:
-        """Keep systemd from ending the start within the next `duration_ms`."""
-        self._send(f"EXTEND_TIMEOUT_USEC={duration_ms * 1_000}")
+    def report_start(self, describe_wait: Callable[[], str], stop_descriptor: int) -> None:
+        """Extend the start timeout and show `describe_wait()`, if any, until the node is ready or must stop."""
+
+        def report() -> None:
+            poller = select.poll()
+            poller.register(stop_descriptor, select.POLLIN)
+            while not self._is_ready:
+                self._send(f"EXTEND_TIMEOUT_USEC={START_TIMEOUT_EXTENSION_MS * 1_000}")
+                if wait_reason := describe_wait():
+                    self.notify_status(wait_reason)
+                if poller.poll(START_REPORT_INTERVAL_MS):
+                    return
+
+        if self._address:
+            threading.Thread(target=report, name="danube-raft-systemd", daemon=True).start()
 
     def notify_stopping(self) -> None:
         """Report that the node is shutting down."""

@@ -32,8 +32,7 @@ DOWN = "down"
 STOPPING = "stopping"
 
 MODULE_IMPORT_TIMEOUT_MS = 20_000
-"""The watchdog timeout while a process imports its modules and cannot report progress. The imports need about 0.25 s
-of CPU time, but can take more than 5 s on an overloaded host."""
+"""The watchdog timeout while a process imports its modules and cannot report progress."""
 
 
 class Restart(NamedTuple):
@@ -59,6 +58,9 @@ class ProcessView:
         self._running_watchdog_timeout_ms = running_timeout_ms
         self.ready = False
         self.last_progress_at = now
+        self._cpu_ms = 0
+        self._reported_cpu_ms: int | None = 0
+        """The CPU time at the last progress report; None until it has been measured."""
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
         self.activity = ""
@@ -67,8 +69,20 @@ class ProcessView:
     def record_progress(self, now: int, activity: str = "") -> None:
         """Record a progress report. The first report shows that the process has imported its modules."""
         self.last_progress_at = now
+        self._reported_cpu_ms = None
         self.activity = activity
         self.watchdog_timeout_ms = self._running_watchdog_timeout_ms
+
+    def record_cpu_time(self, now: int, cpu_ms: int) -> None:
+        """Count the CPU time of a starting process as progress, because a CPU limit can delay its reports at will.
+
+        A process that computes for the whole timeout without a report is in a busy loop.
+        """
+        if self._reported_cpu_ms is None:
+            self._reported_cpu_ms = cpu_ms
+        elif not self.ready and self._cpu_ms < cpu_ms <= self._reported_cpu_ms + self.watchdog_timeout_ms:
+            self.last_progress_at = now
+        self._cpu_ms = cpu_ms
 
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""

@@ -33,9 +33,10 @@ from typing import IO, TypeAlias
 
 from danube_raft.node.system import prctl
 from danube_raft.node.system.child_process import start_child
+from danube_raft.process_stat import read_main_thread_cpu_ms
 
 RESPONSE_TIMEOUT_S = 15.0
-"""Long enough for the imports under a low CPU limit, and shorter than the watchdog of the systemd unit."""
+"""How long the server may be idle, or may compute, without responding. Shorter than the systemd unit's watchdog."""
 MAX_REQUEST_BYTES = 1 << 16
 MAX_PASSED_FDS = 8
 MAX_WAIT_STEP_S = 0.02
@@ -129,11 +130,22 @@ class ForkServer:
         with prctl.adopting_orphans():
             socket.send_fds(self._socket, [request], list(fd_by_number.values()))
             pid = 0
-            while (response := self._socket.recv(MAX_REQUEST_BYTES)) != _END_OF_RESPONSE:
+            while (response := self._receive(self._socket)) != _END_OF_RESPONSE:
                 if not response:
                     raise BrokenPipeError("it has exited")
                 pid = int(response)
         return pid
+
+    def _receive(self, server_socket: socket.socket) -> bytes:
+        """Wait while the server uses CPU time, because its imports can take minutes under a CPU limit."""
+        first_cpu_ms = cpu_ms = read_main_thread_cpu_ms(self._pid)
+        while True:
+            try:
+                return server_socket.recv(MAX_REQUEST_BYTES)
+            except TimeoutError:
+                previous_cpu_ms, cpu_ms = cpu_ms, read_main_thread_cpu_ms(self._pid)
+                if not previous_cpu_ms < cpu_ms <= first_cpu_ms + 1_000 * RESPONSE_TIMEOUT_S:
+                    raise
 
     def close(self) -> None:
         """Stop the server. Its children keep running. Idempotent."""

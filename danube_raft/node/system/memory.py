@@ -13,6 +13,7 @@ the result how much data the node can hold.
 
 from __future__ import annotations
 
+import os
 import re
 import resource
 from collections.abc import Iterator
@@ -117,6 +118,9 @@ class SystemMemory:
         if "MemTotal" in host_kib:
             available_kib = host_kib.get("MemAvailable", host_kib["MemTotal"])
             limits.append(MemoryLimit(1_024 * host_kib["MemTotal"], "RAM", 1_024 * available_kib))
+        elif (self._proc_dir / "self").exists():
+            # systemd's `ProcSubset=pid` hides the file. No system call reports the memory that can be reclaimed.
+            limits.append(MemoryLimit(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), "RAM"))
         for cgroup in self._cgroups:
             if limit := self._read_cgroup_limit(cgroup):
                 limits.append(limit)

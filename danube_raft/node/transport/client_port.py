@@ -22,6 +22,7 @@ from danube_raft.config.addresses import local_socket_path
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.net import (
+    bind_tcp_socket,
     can_bind_ipv6,
     describe_dns_failures,
     enable_keepalive,
@@ -115,14 +116,28 @@ def resolve_listen_address(address: str) -> str:
     return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
 
 
+def _bind(socket: zmq.Socket[bytes], address: str) -> None:
+    """Hand libzmq a listening socket. Raises OSError.
+
+    libzmq's own bind lists the network interfaces, and aborts the process if a sandbox denies netlink sockets.
+    """
+    with bind_tcp_socket(*split_listen_address("", address)) as listener:
+        listener.listen(socket.getsockopt(zmq.BACKLOG))  # type: ignore[arg-type]
+        listener.setblocking(False)
+        socket.setsockopt(zmq.USE_FD, listener.detach())
+    try:
+        socket.bind(f"tcp://{address}")
+    finally:
+        socket.setsockopt(zmq.USE_FD, -1)
+
+
 def listen(socket: zmq.Socket[bytes], address: str) -> str:
     """Bind to a TCP address, which may contain a host name. Returns the endpoint for `rebind`. Raises PortInUse."""
     address = resolve_listen_address(address)
     dns_failure = describe_dns_failures([address])
-    socket.ipv6 = address.startswith("[")
     try:
-        socket.bind(f"tcp://{address}")
-    except zmq.ZMQError as error:
+        _bind(socket, address)
+    except OSError as error:
         socket.close()
         raise PortInUse(
             f"cannot listen on {address}: {dns_failure or error.strerror or error}; "
@@ -142,8 +157,8 @@ def rebind(socket: zmq.Socket[bytes], address: str) -> None:
     deadline = time.monotonic() + UNBIND_TIMEOUT_S
     while True:
         try:
-            socket.bind(address)
-        except zmq.ZMQError as error:
+            _bind(socket, address.removeprefix("tcp://"))
+        except OSError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 raise PortInUse(f"cannot listen on {address} again: {error.strerror}; free the port") from None
             time.sleep(0.001)

@@ -349,8 +349,6 @@ class PeerPort:
         """After a long pause, drop all connections."""
         if pause_ms > REBIND_AFTER_PAUSE_MS:
             for endpoint in self._endpoints:
-                # Each bind reads this option, and an IPv6 socket would take an IPv4 wildcard for both families.
-                self.socket.ipv6 = "[" in endpoint
                 rebind(self.socket, endpoint)
 
     def close(self) -> None:

@@ -86,6 +86,19 @@ def test_stuck_process_makes_node_unhealthy(healthy):
     assert "consensus (pid 102) has made no progress for 5001 ms" in reason
 
 
+@pytest.mark.parametrize(
+    ("is_ready", "cpu_ms_per_s", "stuck_after_s"),
+    [(False, 0, 6), (False, 20, 256), (False, 1_000, 11), (True, 20, 6), (True, 1_000, 6)],
+)
+def test_cpu_time_is_progress_only_for_starting_process(is_ready, cpu_ms_per_s, stuck_after_s):
+    process = ProcessView(KV, 104, 5_000, 0)
+    process.ready = is_ready
+    process.record_progress(0)
+    for elapsed_s in range(stuck_after_s + 1):
+        process.record_cpu_time(1_000 * elapsed_s, 7_000 + cpu_ms_per_s * elapsed_s)
+        assert process.is_stuck(1_000 * elapsed_s) == (elapsed_s == stuck_after_s)
+
+
 def test_process_importing_modules_is_not_reported_as_stuck(healthy):
     """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
     process = ProcessView(KV, 104, STUCK_MS, healthy.now)

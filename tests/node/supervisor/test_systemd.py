@@ -2,13 +2,16 @@
 
 import os
 import socket
+import subprocess
+import sys
 import tempfile
+import threading
 import time
 from contextlib import suppress
 
 import pytest
 from ports import free_ports
-from real_node import WAIT_S, RealNode, embedded_node
+from real_node import WAIT_S, RealNode, embedded_node, until
 
 from danube_raft.node.supervisor.systemd import Systemd
 
@@ -80,6 +83,28 @@ def test_ready_notification_is_retried_if_systemd_queue_is_full(systemd):
     systemd.recv(4_096)
     sender.ping_watchdog(0)
     receive_until(systemd, "READY=1")
+
+
+def test_waiting_node_extends_start_timeout_and_names_missing_seed(tmp_path, systemd):
+    raft, client, missing = (f"127.0.0.1:{port}" for port in free_ports(3))
+    command = [sys.executable, "-m", "danube_raft", "node", "start", "--data-dir", tmp_path, "--raft-listen", raft]
+    command += ["--client-listen", client, "--seed-nodes", f"{raft},{missing}"]
+    with subprocess.Popen(command) as node:
+        try:
+            receive_until(systemd, f"STATUS=waiting for {missing}")
+            receive_until(systemd, "EXTEND_TIMEOUT_USEC=90000000")
+        finally:
+            node.kill()
+
+
+def test_start_timeout_is_not_extended_after_stop_request(systemd):
+    """systemd would apply the extension to its stop timeout, and never kill a node that hangs."""
+    stop_reader, stop_writer = socket.socketpair()
+    with stop_reader, stop_writer:
+        Systemd().report_start(str, stop_reader.fileno())
+        receive_until(systemd, "EXTEND_TIMEOUT_USEC=")
+        stop_writer.close()
+        until(lambda: all(thread.name != "danube-raft-systemd" for thread in threading.enumerate()), "its exit", 5)
 
 
 def test_embedded_node_sends_no_notifications(tmp_path, systemd):

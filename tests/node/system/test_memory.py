@@ -53,6 +53,13 @@ def test_limit_is_unknown_without_procfs(tmp_path):
     assert SystemMemory(tmp_path).count_oom_kills() == 0
 
 
+def test_ram_is_the_limit_if_procfs_shows_only_processes(tmp_path):
+    (tmp_path / "self").mkdir()
+    limit = SystemMemory(tmp_path).read_limit()
+    assert (limit.source, limit.free_bytes) == ("RAM", None)
+    assert limit.limit_bytes >= SystemMemory().read_limit().limit_bytes
+
+
 def test_real_host_has_a_limit_and_free_memory():
     limit = SystemMemory().read_limit()
     assert 1 << 20 < limit.free_bytes < limit.limit_bytes

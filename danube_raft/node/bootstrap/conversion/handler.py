@@ -95,11 +95,9 @@ class ConversionBootstrap(Bootstrap):
         offer: Offer,
         start_hasher: Callable[[list[RevisionRange]], Hasher],
         start_converter: Callable[[ConversionTask], Converter],
-        on_converting: Callable[[int], None],
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        """`on_converting` receives the size of the database, repeatedly while any member hashes or converts it."""
         super().__init__(config, staging_dir, random_below, wall_clock_ms)
         self.error: Fatal | None = None
         self._staging_dir = staging_dir
@@ -111,7 +109,6 @@ class ConversionBootstrap(Bootstrap):
         """The ranges for which the last hasher was started."""
         self._warnings: set[str] = set()
         self._start_converter = start_converter
-        self._on_converting = on_converting
         self._plan: Plan | None = None
         self._source_id = 0
         """The node whose plan this node accepts, because it has converted a complete database; 0 if there is none."""
@@ -185,7 +182,6 @@ class ConversionBootstrap(Bootstrap):
             source = _choose_source(participants)
         except ConfigInvalid as error:
             return self._fail(error, now)
-        self._on_converting(max(participant.offer.database_bytes for participant in participants))
         if not source.report.is_comparable:
             self._warn_once(f"etcd's databases are not compared, because the source {source.name} runs release 0.4.0")
         if hash_error := self._advance_hasher(participants):

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.config import MIB, NEVER, Config, is_address, is_loopback, split_address
+from danube_raft.config import NEVER, Config, is_address, is_loopback, split_address
 from danube_raft.config.peer_urls import peer_url_addresses
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir, lock_member_dir
@@ -42,10 +42,6 @@ from danube_raft.storage.disk_space import free_bytes
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.wire.credentials import ClusterKey
 
-START_TIMEOUT_BASE_MS = 90_000
-START_TIMEOUT_PER_MIB_MS = 1_000
-"""After the conversion, the members must still load the state, which takes time in proportion to its size."""
-
 log = logging.getLogger("danube_raft.conversion")
 
 
@@ -57,7 +53,6 @@ class StartContext(NamedTuple):
         [Config, DataDir, tuple[int, ...]], AbstractContextManager[tuple[ClusterKey, ...] | None]
     ]
     show_wait_reason: Callable[[Callable[[], str]], None]
-    extend_start_timeout: Callable[[int], None]
 
 
 def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartContext) -> bool:
@@ -66,7 +61,6 @@ def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartConte
         if data_dir.open_staging_dir():
             with ExitStack() as etcd_lock:
                 log.info("inspecting etcd's data in %s", data_dir.member_dir)
-                context.extend_start_timeout(START_TIMEOUT_BASE_MS)
                 with convert_os_errors(data_dir.member_dir, "read"):
                     etcd_lock.enter_context(lock_member_dir(data_dir.member_dir))
                     report = inspect_member_dir(data_dir.member_dir)
@@ -146,16 +140,12 @@ def _bootstrap(
         task = task._replace(database_path=str(database_path), store_path=str(staging_dir.store_path))
         return Converter(task._replace(quota_bytes=config.quota_bytes))
 
-    def extend_start_timeout(database_bytes: int) -> None:
-        context.extend_start_timeout(START_TIMEOUT_BASE_MS + database_bytes // MIB * START_TIMEOUT_PER_MIB_MS)
-
     handler = ConversionBootstrap(
         config,
         staging_dir,
         _create_offer(config, database_path, report),
         lambda revision_ranges: Hasher(database_path, revision_ranges),
         start_converter,
-        extend_start_timeout,
         secrets.randbelow,
         lambda: time.time_ns() // 1_000_000,
     )

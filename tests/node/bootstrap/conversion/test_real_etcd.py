@@ -339,7 +339,7 @@ def test_conversion_keeps_password_and_extends_start_timeout(tmp_path):
         systemd.settimeout(START_S)
         hosts.start(*DANUBE_RAFT, NOTIFY_SOCKET="@" + systemd.getsockname()[1:].decode())
         notifications = list(iter(lambda: systemd.recv(4_096), b"READY=1"))
-        assert sum(text.startswith(b"EXTEND_TIMEOUT_USEC=") for text in notifications) >= 2
+        assert any(text.startswith(b"EXTEND_TIMEOUT_USEC=") for text in notifications)
         assert "converted etcd's data at revision 1" in host.log
         assert host.call("auth/authenticate", name="root", password="secret")["token"]
         assert "header" not in host.request("auth/authenticate", name="root", password="wrong")

@@ -1,0 +1,39 @@
+"""The state, CPU time and start time of a process.
+
+Only /proc/PID is read, because systemd's `ProcSubset=pid` hides the other files of /proc, some of which psutil needs.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+
+class ProcessStat(NamedTuple):
+    """The fields of /proc/PID/stat that a node uses."""
+
+    is_zombie: bool
+    cpu_ms: int
+    """User and system time."""
+    started_at_s: float
+    """Unix time."""
+
+
+def read_process_stat(pid: int, *, main_thread_only: bool = False) -> ProcessStat:
+    """Raises FileNotFoundError or ProcessLookupError if the process does not exist, and other kinds of OSError."""
+    path = f"/proc/{pid}/task/{pid}/stat" if main_thread_only else f"/proc/{pid}/stat"
+    fields = Path(path).read_bytes().rpartition(b")")[2].split()
+    ticks_per_s = os.sysconf("SC_CLK_TCK")
+    booted_at_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    cpu_ms = (int(fields[11]) + int(fields[12])) * 1_000 // ticks_per_s
+    return ProcessStat(fields[0] == b"Z", cpu_ms, booted_at_s + int(fields[19]) / ticks_per_s)
+
+
+def read_main_thread_cpu_ms(pid: int) -> int:
+    """Return 0 if the time is unknown. Other threads do not count, because they keep running beside a deadlock."""
+    try:
+        return read_process_stat(pid, main_thread_only=True).cpu_ms
+    except OSError:
+        return 0
