@@ -44,7 +44,7 @@ IMPURE_MODULES = {
 }  # fmt: skip
 PROCESS_PACKAGES = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
 """These packages of `node/` never import each other. They exchange the messages of `wire/local.py`."""
-WIRING_MODULES = {"node/start.py", "node/wiring.py", "node/process.py"}
+WIRING_MODULES = {"node/start.py", "node/swap_check.py", "node/wiring.py", "node/process.py"}
 CONTEXT_OWNERS = {
     "node/etcd/node_link.py",
     "node/process.py",

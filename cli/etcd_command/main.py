@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -36,6 +37,7 @@ INVALID_CONFIGURATION, INVALID_FLAG = 1, 2
 UNSUPPORTED_SUBCOMMANDS = ("gateway", "grpc-proxy")
 STDERR_LOG_TARGETS = ("default", "stderr", "/dev/stderr", "systemd/journal")
 STDOUT_LOG_TARGETS = ("stdout", "/dev/stdout")
+CHECK_FLAG_PATTERN = re.compile(r"--?check(?:=(.*))?", re.DOTALL)
 
 log = logging.getLogger("danube_raft.etcd_command")
 
@@ -49,7 +51,10 @@ def main() -> None:
 
 def _run(arguments: Sequence[str]) -> int:
     options = EtcdOptions()
+    check_flags = [match for match in map(CHECK_FLAG_PATTERN.fullmatch, arguments) if match]
     try:
+        if check_flags:
+            return _check([each for each in arguments if not CHECK_FLAG_PATTERN.fullmatch(each)], check_flags[-1][1])
         options = read_options(arguments)
         if options["version"]:
             return _print_text(format_version())
@@ -76,6 +81,24 @@ def _run(arguments: Sequence[str]) -> int:
     return 0 if exit_code == RemovedFromCluster.exit_code and view.has_served else exit_code
 
 
+def _check(arguments: Sequence[str], client_certificate: str | None) -> int:
+    """Print the findings of `--check`, and return the exit code. Raises HelpRequested."""
+    from danube_raft.node.swap_check import Findings
+
+    from .check import check_options, format_findings
+
+    try:
+        options = read_options(arguments)
+    except (FlagSyntaxError, Fatal) as error:
+        findings = Findings(obstacles=[f"{error}. Nothing else can be checked until the flags can be read"])
+    else:
+        target = _choose_log_target(options)
+        is_stream = target in (*STDOUT_LOG_TARGETS, *STDERR_LOG_TARGETS)
+        findings = check_options(options, client_certificate or "", "" if is_stream else target)
+    _print_text(format_findings(findings))
+    return INVALID_CONFIGURATION if findings.obstacles else 0
+
+
 def read_options(arguments: Sequence[str]) -> EtcdOptions:
     """Read the options from the sources that apply. Raises HelpRequested, FlagSyntaxError or ConfigInvalid."""
     if arguments and arguments[0] in UNSUPPORTED_SUBCOMMANDS:
@@ -98,12 +121,16 @@ def _print_text(text: str) -> int:
     return 0
 
 
-def _redirect_log(options: EtcdOptions) -> None:
-    """Point standard error, to which all processes of the node log, at the first log target. Raises ConfigInvalid."""
-    origin = options.origin("log-outputs")
+def _choose_log_target(options: EtcdOptions) -> str:
     target, *other_targets = options["log-outputs"] or ("default",)
     if other_targets:
-        options.warnings.append(f"{origin} has several targets, and only {target} is used")
+        options.warnings.append(f"{options.origin('log-outputs')} has several targets, and only {target} is used")
+    return str(target)
+
+
+def _redirect_log(options: EtcdOptions) -> None:
+    """Point standard error, to which all processes of the node log, at the first log target. Raises ConfigInvalid."""
+    origin, target = options.origin("log-outputs"), _choose_log_target(options)
     if target in STDOUT_LOG_TARGETS:
         os.dup2(1, 2)
     elif target not in STDERR_LOG_TARGETS:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
+from danube_raft.config.checks import Guard
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
@@ -43,15 +44,18 @@ _DURATION_RANGES_MS = {
 _LOG_LEVELS = {"": "info", "debug": "debug", "info": "info", "warn": "warning"}
 
 
-def build_config(options: EtcdOptions) -> Config:
+def build_config(options: EtcdOptions, guard: Guard = nullcontext) -> Config:
     """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal."""
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
     effective_data_dir = os.environ.get(f"{ENV_PREFIX}DATA_DIR", file_settings.values.get("data_dir", data_dir))
-    settings = translate(options, _is_new_member(effective_data_dir))
+    is_new_member = False
+    with guard():
+        is_new_member = _is_new_member(effective_data_dir)
+    settings = translate(options, is_new_member, guard)
     settings["data_dir"] = data_dir
-    config = load(own_file, base_values=settings, file_settings=file_settings)
+    config = load(own_file, base_values=settings, file_settings=file_settings, guard=guard)
     for name in options.values:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
@@ -75,22 +79,29 @@ def _is_new_member(raw_data_dir: Any) -> bool:
     return data_dir.is_new_member()
 
 
-def translate(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
+def translate(options: EtcdOptions, is_new_member: bool, guard: Guard = nullcontext) -> dict[str, Any]:
     """Return the value of each setting that the options determine, except `data_dir`. Raises ConfigInvalid."""
     scopes = _active_scopes(options, is_new_member)
-    _check_rejected_flags(options, scopes)
-    _check_certificate_flags(options, scopes)
+    for check in (_check_rejected_flags, _check_certificate_flags):
+        with guard():
+            check(options, scopes)
     _warn_about_ignored_flags(options, scopes)
+    settings: dict[str, Any] = dict(FIXED_SETTINGS)
+    fallible_steps: tuple[Callable[[EtcdOptions], dict[str, Any]], ...] = (
+        translate_client_urls,
+        lambda options: translate_peer_urls(options, is_new_member),
+        _translate_timing,
+        _translate_compaction,
+        lambda options: {"etcd_token_ttl_ms": _token_ttl_ms(options)},
+    )
+    for step in fallible_steps:
+        with guard():
+            settings |= step(options)
     return {
-        **FIXED_SETTINGS,
-        **translate_client_urls(options),
-        **translate_peer_urls(options, is_new_member),
+        **settings,
         **_copy_flags(options, scopes),
-        **_translate_timing(options),
         **_translate_quota(options),
         **{FLAGS[name].setting: options[name] for name in ("max-request-bytes", "max-txn-ops") if options[name]},
-        **_translate_compaction(options),
-        "etcd_token_ttl_ms": _token_ttl_ms(options),
         "etcd_token_renewal": options["auth-token"].partition(",")[0] == "simple",
         "log_level": "debug" if options["debug"] else _LOG_LEVELS.get(options["log-level"], "error"),
         "log_format": "text" if options["log-format"] == "console" else "json",

@@ -22,7 +22,11 @@ Usage:
   danube-raft-etcd --config-file PATH
     Start a node with etcd's configuration file.
 
-Each flag can also be specified in an environment variable, such as ETCD_DATA_DIR for --data-dir.
+  danube-raft-etcd --check[=CLIENT_CERT] [flags]
+    Report whether a node would start in etcd's place, and change nothing. etcd may be running.
+    CLIENT_CERT is a PEM file with the certificate of a client. Exits with 1 if there are obstacles.
+
+Each flag of etcd can also be specified in an environment variable, such as ETCD_DATA_DIR for --data-dir.
 DANUBE_RAFT_* variables specify the node's own settings, and override the flags."""
 TITLES = {
     Treatment.TRANSLATED: "Translated flags",

@@ -6,8 +6,11 @@ An error message starts with the name of the setting, so that `sources.py` can a
 from __future__ import annotations
 
 import stat
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from itertools import combinations
 from pathlib import Path
+from typing import TypeAlias
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address, split_listen_address
 from danube_raft.config.etcd_port import check_etcd_port
@@ -27,7 +30,11 @@ def _require(condition: object, error_message: str) -> None:
         raise ConfigInvalid(error_message)
 
 
-def validate_config(config: Config) -> None:
+Guard: TypeAlias = Callable[[], AbstractContextManager[None]]
+"""Encloses a step on which later steps do not depend. A guard that records the step's error lets them continue."""
+
+
+def validate_config(config: Config, guard: Guard = nullcontext) -> None:
     """Validate the settings as a whole. Raises ConfigInvalid."""
     if config.seed_nodes != (config.raft_address,):
         _check_seeds(config.seed_nodes)
@@ -36,8 +43,10 @@ def validate_config(config: Config) -> None:
         "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
     _check_cluster_key(config)
-    _check_key_delivery(config)
-    _check_addresses(config)
+    with guard():
+        _check_key_delivery(config)
+    with guard():
+        _check_addresses(config)
     check_member_settings(config)
     _check_history_retention(config)
     _require(

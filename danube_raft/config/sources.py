@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import Field, fields
 from pathlib import Path
 from typing import Any
 
 from danube_raft.config import values, variables
-from danube_raft.config.checks import validate_config
+from danube_raft.config.checks import Guard, validate_config
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.settings import Config
 from danube_raft.config.volume import measure_volume_bytes, scale_defaults
@@ -26,6 +27,7 @@ def load(
     defaults: Mapping[str, Any] | None = None,
     base_values: Mapping[str, Any] | None = None,
     file_settings: FileSettings | None = None,
+    guard: Guard = nullcontext,
 ) -> Config:
     """Load and validate the settings from all sources.
 
@@ -52,7 +54,8 @@ def load(
     try:
         specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting)}
         config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
-        _validate_and_name_source(config, source_by_setting)
+        with guard():
+            _validate_and_name_source(config, source_by_setting, guard)
     except ConfigInvalid as error:
         # A misspelled environment variable may be the cause.
         raise ConfigInvalid("; ".join([error.message, *variables.unknown_variable_warnings(os.environ)])) from None
@@ -67,10 +70,10 @@ def parse_path(label: str, text: str | Path) -> Path:
         raise ConfigInvalid(f"{label} {str(text)!r}: {error}") from None
 
 
-def _validate_and_name_source(config: Config, origins: Mapping[str, str]) -> None:
+def _validate_and_name_source(config: Config, origins: Mapping[str, str], guard: Guard) -> None:
     """Run `validate_config` and add the source of the offending setting, whose name is the first word of the error."""
     try:
-        validate_config(config)
+        validate_config(config, guard)
     except ConfigInvalid as error:
         origin = origins.get(error.message.partition(" ")[0])
         raise ConfigInvalid(f"{error.message} ({origin})" if origin else error.message) from None

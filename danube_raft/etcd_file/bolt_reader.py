@@ -99,8 +99,8 @@ class BoltReader:
         """Whether the bucket exists."""
         return bucket in self._bucket_headers
 
-    def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The keys and values of a bucket, in key order; none if the bucket is missing.
+    def items(self, bucket: bytes, after_key: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """The keys above `after_key` and their values, in key order; none if the bucket is missing.
 
         A bucket can be read only once.
         """
@@ -111,11 +111,13 @@ class BoltReader:
             raise Corrupt(f"the header of bucket {bucket!r} is truncated")
         root_page, _ = BUCKET_HEADER.unpack_from(header)
         previous_key = b""
-        for flags, key, value in self._walk_tree(root_page) if root_page else _leaf_items(header[BUCKET_HEADER.size :]):
+        items = self._walk_tree(root_page, after_key) if root_page else _leaf_items(header[BUCKET_HEADER.size :])
+        for flags, key, value in items:
             if flags or key <= previous_key:
                 raise Corrupt(f"bucket {bucket!r} has a nested bucket or keys out of order")
             previous_key = key
-            yield key, value
+            if key > after_key:
+                yield key, value
 
     def last_key(self, bucket: bytes) -> bytes:
         """The highest key of a bucket; empty if it has none. Reads only one path, and may precede `items`."""
@@ -130,12 +132,12 @@ class BoltReader:
         self._visited_pages, self._pages_read = visited_pages, pages_read
         return max((key for _, key, _ in _leaf_items(page)), default=b"")
 
-    def _walk_tree(self, root_page: int) -> Iterator[tuple[int, bytes, bytes]]:
+    def _walk_tree(self, root_page: int, start_key: bytes = b"") -> Iterator[tuple[int, bytes, bytes]]:
         pending_pages = [root_page]
         while pending_pages:
             page = self._read_page(pending_pages.pop())
             if _page_kind(page) == BRANCH_PAGE:
-                pending_pages += reversed(_child_pages(page))
+                pending_pages += reversed(_child_pages(page)[_find_child(page, start_key) :])
             else:
                 yield from _leaf_items(page)
 
@@ -177,6 +179,17 @@ def _child_pages(page: bytes) -> list[int]:
     if not children:
         raise Corrupt("a branch page is empty")
     return children
+
+
+def _find_child(page: bytes, key: bytes) -> int:
+    """The index of the child of a branch page whose range includes `key`."""
+    child_index = 0
+    for index, (offset, key_length, _) in enumerate(BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))):
+        key_offset = PAGE_HEADER.size + index * ELEMENT_BYTES + offset
+        if not key or page[key_offset : key_offset + key_length] > key:
+            break
+        child_index = index
+    return child_index
 
 
 def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:

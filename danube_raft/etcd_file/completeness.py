@@ -65,7 +65,7 @@ def decide_completeness(reports: Iterable[MemberDirReport]) -> Completeness:
     ranked = sorted(reports, key=lambda report: (-report.applied_index, -report.members_index, report.member_id))
     if not ranked:
         return Completeness(refusal="no member has a data directory of etcd")
-    if refusal := _find_mismatch(ranked) or _find_unconvertible_state(ranked):
+    if refusal := _find_mismatch(ranked) or find_unconvertible_state(ranked):
         return Completeness((), ranked[0].members, refusal)
     complete = [candidate for candidate in ranked if _is_complete(candidate, ranked)]
     if not complete:
@@ -149,7 +149,8 @@ def _has_diverged(one: MemberDirReport, other: MemberDirReport) -> bool:
     return one.applied_index >= other.applied_index and one.revision < other.revision
 
 
-def _find_unconvertible_state(ranked: Sequence[MemberDirReport]) -> str:
+def find_unconvertible_state(ranked: Sequence[MemberDirReport]) -> str:
+    """Why even a complete database cannot be converted; empty if it can. The most advanced report is the first."""
     if ranked[0].has_corrupt_alarm:
         return (
             "etcd has raised the alarm CORRUPT, so its members may have different data. Take a snapshot of an intact "

@@ -34,6 +34,7 @@ from danube_raft.etcd_file.entries import (
     LeaseRevokeEffect,
     PlainEffect,
 )
+from danube_raft.etcd_file.live_reader import LiveBoltReader
 from danube_raft.etcd_file.membership import (
     ADD_LEARNER,
     EtcdConfChange,
@@ -148,13 +149,15 @@ def lock_member_dir(member_dir: Path) -> Iterator[None]:
         yield
 
 
-def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None) -> MemberDirReport:
+def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None, *, is_live: bool = False) -> MemberDirReport:
     """Report on etcd's directory `member`, which may have been renamed. `wal_dir` is etcd's `--wal-dir`.
+
+    With `is_live`, etcd may be running and no lock is taken, so the report proves nothing about completeness.
 
     Raises DataDirInUse if etcd is running, Corrupt, NewerFormat, ConfigInvalid or OSError.
     """
     wal_dir, snap_dir = wal_dir or member_dir / "wal", member_dir / "snap"
-    with lock_member_dir(member_dir):
+    with _open_database(snap_dir / DATABASE_NAME, is_live):
         segments = wal.list_segments(wal_dir)
         if not segments:
             raise Corrupt(f"{wal_dir} has no WAL; if etcd ran with --wal-dir, move that directory there")
@@ -163,7 +166,7 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None) -> MemberD
         for path in (*list_raft_snapshots(snap_dir), None):
             try:
                 snapshot = EtcdRaftSnapshot() if path is None else read_raft_snapshot(path)
-                if report := _inspect_from_snapshot(snap_dir, segments, snapshot):
+                if report := _inspect_from_snapshot(snap_dir, segments, snapshot, is_live):
                     return report
             except Corrupt as error:
                 first_error = first_error or error
@@ -171,14 +174,15 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None) -> MemberD
 
 
 @contextmanager
-def _open_database(path: Path) -> Iterator[BinaryIO]:
+def _open_database(path: Path, is_live: bool = False) -> Iterator[BinaryIO]:
     try:
         file = path.open("rb")
     except FileNotFoundError:
         raise Corrupt(f"the database {path} is missing") from None
     with file:
         try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            if not is_live:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             raise DataDirInUse(f"a running etcd has locked {path}; stop etcd first") from None
         yield file
@@ -187,11 +191,12 @@ def _open_database(path: Path) -> Iterator[BinaryIO]:
 class _Database:
     """The facts that the inspection needs from a database. None of them requires reading the keys."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        with _open_database(path) as file:
+    def __init__(self, path: Path, is_live: bool) -> None:
+        self.path, self._is_live = path, is_live
+        self._create_reader = LiveBoltReader if is_live else BoltReader
+        with _open_database(path, is_live) as file:
             try:
-                self._read(BoltReader(file.fileno()))
+                self._read(self._create_reader(file.fileno()))
             except Corrupt as error:
                 raise Corrupt(f"database {path.name}: {error}") from None
 
@@ -216,8 +221,8 @@ class _Database:
         }
 
     def hash_data(self) -> bytes:
-        with _open_database(self.path) as file:
-            reader = BoltReader(file.fileno())
+        with _open_database(self.path, self._is_live) as file:
+            reader = self._create_reader(file.fileno())
             digest = hashlib.sha256(codec.pack((self.compaction_revision, self.is_auth_enabled)))
             for bucket in (buckets.KEYS, buckets.LEASES, buckets.USERS, buckets.ROLES):
                 for key, value in reader.items(bucket):
@@ -226,15 +231,15 @@ class _Database:
 
 
 def _inspect_from_snapshot(
-    snap_dir: Path, segments: list[wal.WalSegment], snapshot: EtcdRaftSnapshot
+    snap_dir: Path, segments: list[wal.WalSegment], snapshot: EtcdRaftSnapshot, is_live: bool
 ) -> MemberDirReport | None:
     """Returns None if the WAL has not adopted the snapshot."""
-    database = _Database(snap_dir / DATABASE_NAME)
+    database = _Database(snap_dir / DATABASE_NAME, is_live)
     if database.consistent_index < snapshot.last_index:
-        database = _Database(snap_dir / f"{snapshot.last_index:016x}.snap.db")
+        database = _Database(snap_dir / f"{snapshot.last_index:016x}.snap.db", is_live)
     if database.consistent_index < snapshot.last_index:
         raise Corrupt(f"database {database.path.name} is older than the Raft snapshot at index {snapshot.last_index}")
-    log, replay = RaftLogReader(segments, snapshot), _Replay(snapshot, database)
+    log, replay = RaftLogReader(segments, snapshot, is_live), _Replay(snapshot, database)
     for entry in log.committed_entries():
         replay.note(entry)
         replay.apply_committed(entry)

@@ -26,7 +26,8 @@ from danube_raft.etcd_file.raft_snapshot import EtcdRaftSnapshot
 class RaftLogReader:
     """One pass over the WAL. The attributes are valid after `committed_entries` is exhausted."""
 
-    def __init__(self, segments: list[wal.WalSegment], snapshot: EtcdRaftSnapshot) -> None:
+    def __init__(self, segments: list[wal.WalSegment], snapshot: EtcdRaftSnapshot, is_live: bool = False) -> None:
+        self._is_live = is_live
         self._segments = segments
         self._snapshot = snapshot
         self._has_snapshot_record = False
@@ -51,7 +52,7 @@ class RaftLogReader:
     def committed_entries(self) -> Iterator[EtcdEntry]:
         """The committed entries after the snapshot, in order. Raises Corrupt, DataDirInUse or OSError."""
         pending = self.uncommitted_entries
-        for record_type, data in wal.read_records(self._segments, self._snapshot.last_index):
+        for record_type, data in wal.read_records(self._segments, self._snapshot.last_index, self._is_live):
             if record_type == wal.ENTRY_RECORD:
                 self._append_entry(data)
             elif record_type == wal.HARD_STATE_RECORD:

@@ -48,6 +48,7 @@ MAX_PUT_KEY_AND_VALUE_BYTES: Final = DEFAULT_MAX_REQUEST_BYTES - 128
 """A key and its value of this combined size fit into a put under the default limit."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
+LOST_LEASE_WARNING: Final = "is rewritten without its lease, which etcd has lost"
 NO_CHECKSUM_WARNING: Final = (
     "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
     "even after a clean shutdown, because other members may have continued without it, and after a crash "
@@ -93,6 +94,11 @@ def read_etcd_file(
     return _MachineBuilder(BoltReader(descriptor, on_progress), max_state_bytes).build(feature_level)
 
 
+def measure_etcd_file(file: BoltReader, max_state_bytes: int) -> EtcdFile:
+    """Like `read_etcd_file`, but take no lock and little memory: the values have the right size, not the content."""
+    return _MachineBuilder(file, max_state_bytes, keeps_values=False).build(limits.FEATURE_LEVEL)
+
+
 def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
     """An index, a term, or the main part of a revision; 0 if it is missing."""
     number = int.from_bytes(meta.get(name, b"")[:8])
@@ -112,10 +118,11 @@ def check_storage_version(meta: Mapping[bytes, bytes]) -> None:
 
 
 class _MachineBuilder:
-    def __init__(self, file: BoltReader, max_state_bytes: int) -> None:
+    def __init__(self, file: BoltReader, max_state_bytes: int, keeps_values: bool = True) -> None:
         if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
         self._file = file
+        self._keeps_values = keeps_values
         has_supplement = file.has_bucket(supplement.BUCKET)
         self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_untouched_by_etcd = has_supplement and file.meta.transaction_id <= INITIAL_TRANSACTION_ID
@@ -205,7 +212,9 @@ class _MachineBuilder:
             )
 
     def _read_history(self, compaction_revision: int) -> History:
-        reader = RevisionReader(self._supplement.revision, dict(self._supplement.created_ms), self._max_state_bytes)
+        reader = RevisionReader(
+            self._supplement.revision, dict(self._supplement.created_ms), self._max_state_bytes, self._keeps_values
+        )
         history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_untouched_by_etcd)
         self._unsupported_reasons += [
             f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported_reasons.items()
@@ -264,9 +273,7 @@ class _MachineBuilder:
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
                 repaired_values[key] = record[VALUE]
-                self._warnings.append(
-                    f"key {quote_name(key_bytes(key))} is rewritten without its lease, which etcd has lost"
-                )
+                self._warnings.append(f"key {quote_name(key_bytes(key))} {LOST_LEASE_WARNING}")
         for name, last_id in self._supplement.counters:
             counter = history.records.get(COUNTERS_PREFIX + name)
             value = b"" if counter is None else counter[VALUE] or b""

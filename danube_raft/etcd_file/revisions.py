@@ -82,7 +82,15 @@ class RevisionReader:
     get 0, which means unknown. Older history is dropped whenever the history reaches `max_state_bytes`.
     """
 
-    def __init__(self, trusted_revision: int, created_ms_by_revision: Mapping[int, int], max_state_bytes: int) -> None:
+    def __init__(
+        self,
+        trusted_revision: int,
+        created_ms_by_revision: Mapping[int, int],
+        max_state_bytes: int,
+        keeps_values: bool = True,
+    ) -> None:
+        """Without `keeps_values`, all values of one size share one content, so only the sizes are right."""
+        self._value_by_size: dict[int, bytes] | None = None if keeps_values else {}
         self._max_state_bytes = max_state_bytes
         self._max_reserved_key_revision = trusted_revision
         self._created_ms_by_revision = created_ms_by_revision
@@ -155,6 +163,8 @@ class RevisionReader:
                 self.skipped_version_count += 1
                 yield tombstone(to_key(key), revision)
             else:
+                if self._value_by_size is not None and not key.startswith(_RESERVED_KEY_PREFIXES):
+                    value = self._value_by_size.setdefault(len(value), value)
                 created_ms = self._created_ms_by_revision.get(create_revision, 0)
                 yield to_key(key), value, create_revision, revision, version, lease, created_ms
 

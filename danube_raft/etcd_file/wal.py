@@ -68,8 +68,10 @@ def list_segments(wal_dir: Path) -> list[WalSegment]:
     return sorted(WalSegment(int(match[1], 16), int(match[2], 16), wal_dir / match[0]) for match in matches if match)
 
 
-def read_records(segments: list[WalSegment], snapshot_index: int) -> Iterator[tuple[int, bytes]]:
+def read_records(segments: list[WalSegment], snapshot_index: int, is_live: bool = False) -> Iterator[tuple[int, bytes]]:
     """The type and data of each record except CRC records, from the segment that covers `snapshot_index` on.
+
+    With `is_live`, etcd may be appending. No lock is taken, and the records end where the reader has caught up.
 
     Raises Corrupt, DataDirInUse, ConfigInvalid or OSError.
     """
@@ -83,12 +85,15 @@ def read_records(segments: list[WalSegment], snapshot_index: int) -> Iterator[tu
     for segment in segments[start:]:
         with segment.path.open("rb") as file:
             try:
-                fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                if not is_live:
+                    fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except (BlockingIOError, PermissionError):
                 raise DataDirInUse(f"a running etcd has locked {segment.path}; stop etcd first") from None
             try:
                 yield from reader.read(file, is_last=segment is segments[-1])
             except Corrupt as error:
+                if is_live and segment is segments[-1] and reader.has_valid_frame_by_now(file):
+                    return
                 raise Corrupt(f"WAL segment {segment.path.name} at offset {reader.offset}: {error}") from None
 
 
@@ -124,6 +129,17 @@ class _SegmentReader:
             raise Corrupt("the segment has no records")
         if not _has_only_zeros_from(file, self.offset):
             raise Corrupt("zeros are followed by more data")
+
+    def has_valid_frame_by_now(self, file: BinaryIO) -> bool:
+        """Whether a writer has completed the frame at which `read` has failed."""
+        record_bytes = int.from_bytes(os.pread(file.fileno(), LENGTH_FIELD_BYTES - 1, self.offset), "little")
+        if record_bytes > os.fstat(file.fileno()).st_size:
+            return False
+        try:
+            self._verify_record(os.pread(file.fileno(), record_bytes, self.offset + LENGTH_FIELD_BYTES))
+        except Corrupt:
+            return False
+        return True
 
     def _verify_record(self, record: bytes) -> tuple[int, bytes]:
         record_type, crc, data = protobuf.decode(record, 0, 0, b"")

@@ -24,6 +24,8 @@ from danube_raft.wire.limits import MAX_QUOTA_BYTES
 
 MEMORY_PER_STORE_BYTE = 1.4
 OVERHEAD_BYTES = 200 * MIB
+IDLE_BYTES = 100 * MIB
+"""What the processes of an empty node with an etcd port use."""
 PINNED_DIVISOR = 4
 SMALL_LIMIT_DIVISOR = 16
 """A limit below the overhead still allows a store of this fraction, because a small store needs little overhead."""

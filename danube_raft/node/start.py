@@ -101,6 +101,12 @@ def resolve_config(config: Config, umask: int) -> Config:
     return fit_settings_to_memory(config, apply_limit_setting(config, read_memory_limit()))
 
 
+def check_prerequisites(config: Config) -> None:
+    """Raise Fatal if the installation lacks something that the settings require."""
+    check_libzmq()
+    check_backup_settings(config)
+
+
 def check_data_dir(config: Config, data_dir: DataDir) -> None:
     """Raise Fatal if the node must not use the directory. This precedes the lock, which would create files in it."""
     etcd_member_dir = data_dir.etcd_member_dir()
@@ -318,8 +324,7 @@ def _supervise(
     stop_descriptors = (stop_request.descriptor,)
     systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
     config = resolve_config(config, original_umask)
-    check_libzmq()
-    check_backup_settings(config)
+    check_prerequisites(config)
     known_keys = read_cluster_keys(config)
     with ExitStack() as running:
         probe_process = running.enter_context(closing(ProbeProcess(config)))

@@ -18,6 +18,7 @@ Until step 3, `roll_back` restores the directory, unless the node is bound by an
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shlex
@@ -195,12 +196,21 @@ class ConvertedDir(DataDir):
             store_migration.migrate(self)
             return had_log
 
-    def create_store_dir(self) -> None:
-        """Create the directory of the store for a new member. Raises ConfigInvalid or DiskFailed."""
+    def check_is_writable(self) -> None:
+        """Raise ConfigInvalid if this user cannot change what a start changes. Needs no lock."""
+        with self._convert_errors("write to it"):
+            top_dir = next(path for path in (self.path, *self.path.parents) if exists(path))
+            fenced_dirs = (self.member_dir, self.member_dir / "snap", self.member_dir / "wal")
+            for path in (top_dir, self.path / "lock", *fenced_dirs, self.staging_dir.path, self.store.path):
+                mode = os.W_OK | (os.X_OK if is_directory(path) else 0)
+                if exists(path) and not os.access(path, mode):
+                    code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
+                    raise OSError(code, f"{os.strerror(code)}: {path}", path)
+
+    def check_can_create_store_dir(self) -> None:
+        """Raise ConfigInvalid if a new store would hide data, or if the store must not be served. Needs no lock."""
         self.check_can_serve()
-        with self._convert_errors(f"create {MEMBER_DIR}/{MEMBER_STORE_DIR}"):
-            # Behind the new fence, the next start would resume a conversion that the operator has abandoned.
-            remove_tree(self.staging_dir.path)
+        with self._convert_errors("open it"):
             if is_directory(self.store.path):
                 return
             if os.path.lexists(self.member_dir) and not exists(self.member_dir):
@@ -210,6 +220,15 @@ class ConvertedDir(DataDir):
                 )
             if (etcd_member_dir := self.etcd_member_dir()) not in (None, self.member_dir):
                 raise self.etcd_data_error(etcd_member_dir)
+
+    def create_store_dir(self) -> None:
+        """Create the directory of the store for a new member. Raises ConfigInvalid or DiskFailed."""
+        self.check_can_create_store_dir()
+        with self._convert_errors(f"create {MEMBER_DIR}/{MEMBER_STORE_DIR}"):
+            # Behind the new fence, the next start would resume a conversion that the operator has abandoned.
+            remove_tree(self.staging_dir.path)
+            if is_directory(self.store.path):
+                return
             if is_directory(self.path / RUN_DIR):
                 # The member was wiped, and may now join a cluster that has another key.
                 move_aside(self.path / cluster_key_file.FILE_NAME)

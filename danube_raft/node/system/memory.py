@@ -58,11 +58,13 @@ def _unescape_mount_path(path: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
 
 
-def _find_cgroups(proc_dir: Path) -> Iterator[Path]:
-    """Yield the directories of this process's memory cgroups, each followed by its visible ancestors."""
+def _find_cgroups(proc_dir: Path, pid: int = 0) -> Iterator[Path]:
+    """Yield the memory cgroups of a process, each followed by its visible ancestors. 0 is this process."""
     path_by_file_system = {}
-    for controllers, path in re.findall(r"^\d+:([^:]*):(.*)$", _read_text(proc_dir / "self/cgroup"), re.MULTILINE):
-        if not controllers or "memory" in controllers.split(","):
+    cgroups_text = _read_text(proc_dir / str(pid or "self") / "cgroup")
+    for controllers, path in re.findall(r"^\d+:([^:]*):(.*)$", cgroups_text, re.MULTILINE):
+        # A cgroup outside this cgroup namespace has a path that starts with `/..`.
+        if (not controllers or "memory" in controllers.split(",")) and not path.startswith("/.."):
             path_by_file_system["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     mounts = re.findall(
         r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", _read_text(proc_dir / "self/mountinfo"), re.MULTILINE
@@ -98,22 +100,33 @@ def _read_cgroup_v1_limit(cgroup: Path) -> MemoryLimit | None:
     return MemoryLimit(limit_bytes, "cgroup", limit_bytes - used_bytes)
 
 
-def read_resource_limits() -> list[MemoryLimit]:
+def read_resource_limits(pid: int = 0) -> list[MemoryLimit]:
     """Return the resource limits that are set. Under these, an allocation fails instead of invoking the OOM killer."""
-    soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RESOURCE_LIMITS.items()}
+    soft_limits = {
+        name: (resource.prlimit(pid, kind) if pid else resource.getrlimit(kind))[0]
+        for name, kind in RESOURCE_LIMITS.items()
+    }
     return [MemoryLimit(limit, name) for name, limit in soft_limits.items() if limit != resource.RLIM_INFINITY]
 
 
 class SystemMemory:
-    """Reads the memory limits of this process. `proc_dir` is the mount point of procfs."""
+    """Reads the memory limits of process `pid`, or of this process. `proc_dir` is the mount point of procfs."""
 
-    def __init__(self, proc_dir: Path = Path("/proc")) -> None:
-        self._proc_dir = proc_dir
-        self._cgroups = list(_find_cgroups(proc_dir))
+    def __init__(self, proc_dir: Path = Path("/proc"), pid: int = 0) -> None:
+        self._proc_dir, self._pid = proc_dir, pid
+        self._cgroups = list(_find_cgroups(proc_dir, pid))
+
+    @property
+    def has_cgroup(self) -> bool:
+        """Whether a memory cgroup of the process is visible."""
+        return bool(self._cgroups)
 
     def read_limit(self) -> MemoryLimit | None:
         """Return the lowest limit, with the least free memory under any limit. None if no limit can be determined."""
-        limits = read_resource_limits()
+        limits = []
+        # Another process may have exited, or belong to another user.
+        with suppress(OSError):
+            limits = read_resource_limits(self._pid)
         host_kib = read_counters(self._proc_dir / "meminfo")
         if "MemTotal" in host_kib:
             available_kib = host_kib.get("MemAvailable", host_kib["MemTotal"])

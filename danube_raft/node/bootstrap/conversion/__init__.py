@@ -22,6 +22,7 @@ Invariants:
     hasher.py         the child process that hashes the database
     converter.py      the child process that reads the database and writes the store
     job.py            runs either child process
+    forecast.py       applies the same rules while etcd still runs
     etcd_detector.py  finds members on which etcd still runs
 
 `storage/converted_dir.py` makes the steps on disk safe against crashes.

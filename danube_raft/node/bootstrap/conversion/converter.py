@@ -6,6 +6,7 @@ It writes only to `store_path`, so it can be killed at any time.
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,8 +14,9 @@ from typing import NamedTuple
 
 from danube_raft import errors
 from danube_raft.config import MIB
-from danube_raft.errors import ConfigInvalid, DiskFull, OutOfMemory
+from danube_raft.errors import ConfigInvalid, DiskFull, Fatal, OutOfMemory
 from danube_raft.etcd_file.reader import NO_CHECKSUM_WARNING, EtcdFile, read_etcd_file
+from danube_raft.kv.machine import Machine
 from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.bootstrap.conversion.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
@@ -65,18 +67,14 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
     """Write the store durably and return its revision. `report` receives progress and warnings. Raises Fatal."""
     etcd_file = _read_database(task, report)
     machine = etcd_file.machine
-    _check_can_serve(task, etcd_file)
+    for error in list_serving_obstacles(task, etcd_file):
+        raise error
     for warning in etcd_file.warnings:
         if warning != NO_CHECKSUM_WARNING:
             report(WARNING, warning)
     report(PROGRESS, f"writing {len(machine.history.records)} keys")
-    machine.stored_quota_bytes = clamp_quota(task.quota_bytes or machine.stored_quota_bytes, task.feature_level)
-    if machine.is_full:
-        report(
-            WARNING,
-            f"etcd's data has {machine.quota_used_bytes} bytes and exceeds the quota of {machine.quota_bytes} bytes, "
-            "so writes that need space will fail: delete keys and compact the history, or raise the quota",
-        )
+    if quota_warning := apply_quota(task, machine):
+        report(WARNING, quota_warning)
     machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
     store_path = Path(task.store_path)
@@ -103,29 +101,40 @@ def _read_database(task: ConversionTask, report: ReportEvent) -> EtcdFile:
         raise type(error)(f"cannot read {path}: {error.message}") from None
 
 
-def _check_can_serve(task: ConversionTask, etcd_file: EtcdFile) -> None:
-    """Raise Fatal unless the state is complete and every member can serve it."""
+def apply_quota(task: ConversionTask, machine: Machine) -> str:
+    """Set the quota of the new cluster. Returns a warning if the state exceeds it."""
+    machine.stored_quota_bytes = clamp_quota(task.quota_bytes or machine.stored_quota_bytes, task.feature_level)
+    if not machine.is_full:
+        return ""
+    return (
+        f"etcd's data has {machine.quota_used_bytes} bytes and exceeds the quota of {machine.quota_bytes} bytes, "
+        "so writes that need space will fail: delete keys and compact the history, or raise the quota"
+    )
+
+
+def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterator[Fatal]:
+    """Yield each reason why the state is incomplete, or why a member cannot serve it."""
     machine, unsupported = etcd_file.machine, etcd_file.unsupported
     if unsupported:
-        raise ConfigInvalid(
+        yield ConfigInvalid(
             f"etcd holds {len(unsupported)} items that danube-raft cannot store: "
-            f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. Start etcd and remove them"
+            f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. Remove them while etcd runs"
         )
     if machine.users.accounts.is_enabled and task.exposed_member_name:
-        raise ConfigInvalid(
+        yield ConfigInvalid(
             f"etcd has authentication enabled, but other hosts could reach member {task.exposed_member_name} without a "
             "credential. Set cluster_key_file on all nodes (see `danube-raft key new`), and remove `insecure`"
         )
     limit_bytes, member_name = task.memory_limit
     if machine.state_bytes >= largest_store_bytes(limit_bytes):
-        raise OutOfMemory(
+        yield OutOfMemory(
             f"etcd's data needs {required_memory_bytes(machine.state_bytes + 1) // MIB} MiB of memory, but member "
             f"{member_name} has a limit of {limit_bytes // MIB} MiB. Give every node that much memory, or delete keys "
             "in etcd"
         )
     spare_bytes, member_name = task.spare_disk
     if machine.quota_used_bytes > spare_bytes:
-        raise DiskFull(
+        yield DiskFull(
             f"member {member_name} has too little disk space for the converted data and the reserve of "
             f"low_space_bytes. Free at least {-((spare_bytes - machine.quota_used_bytes) // MIB)} MiB there"
         )

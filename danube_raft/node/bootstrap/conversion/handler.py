@@ -224,8 +224,7 @@ class ConversionBootstrap(Bootstrap):
                 )
         members = expected_members(etcd_members, self._report)
         known_ids = {member.member_id for member in expected_members(self._report.members, self._report)}
-        if len(members) > MAX_SEEDS:
-            raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {MAX_SEEDS}")
+        check_member_count(members)
         if unknown_members := [member for member in members if member.member_id not in known_ids]:
             raise ConfigInvalid(
                 f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
@@ -424,6 +423,12 @@ def member_address(member: StoredMember) -> str:
 def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:
     """Return the members that must respond: those that have ever started, or all after a restore, which drops names."""
     return [member for member in members if member.name or own_report.initial_data_sha256]
+
+
+def check_member_count(members: list[StoredMember]) -> None:
+    """Raise ConfigInvalid if so many nodes cannot bootstrap a cluster."""
+    if len(members) > MAX_SEEDS:
+        raise ConfigInvalid(f"etcd has {len(members)} members: start etcd, and remove all but {MAX_SEEDS}")
 
 
 def _list_comparable_reports(participants: list[Participant]) -> list[MemberDirReport]:

@@ -34,6 +34,7 @@ from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.key_delivery.listeners import is_etcd_running
 from danube_raft.node.memory_budget import apply_limit_setting
 from danube_raft.node.system.host import read_memory_limit
+from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.converted_dir import ConvertedDir
@@ -90,7 +91,7 @@ def _join_converted_cluster(
     config: Config, data_dir: ConvertedDir, report: MemberDirReport, context: StartContext
 ) -> bool:
     staging_dir = data_dir.staging_dir
-    other_addresses = _list_other_addresses(config, report)
+    other_addresses = list_other_addresses(config, report)
     config = replace(
         config, data_dir=str(staging_dir.path), seed_nodes=(config.raft_address, *other_addresses), may_bootstrap=True
     )
@@ -109,7 +110,7 @@ def _join_converted_cluster(
     return False
 
 
-def _list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, ...]:
+def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, ...]:
     """Return the addresses of the other members that must respond. Raises ConfigInvalid."""
     addresses = []
     for member in expected_members(report.members, report):
@@ -143,7 +144,7 @@ def _bootstrap(
     handler = ConversionBootstrap(
         config,
         staging_dir,
-        _create_offer(config, database_path, report),
+        create_offer(config, database_path, report, apply_limit_setting(config, read_memory_limit())),
         lambda revision_ranges: Hasher(database_path, revision_ranges),
         start_converter,
         secrets.randbelow,
@@ -157,8 +158,10 @@ def _bootstrap(
     return handler.done
 
 
-def _create_offer(config: Config, database_path: Path, report: MemberDirReport) -> Offer:
-    memory_limit = apply_limit_setting(config, read_memory_limit())
+def create_offer(
+    config: Config, database_path: Path, report: MemberDirReport, memory_limit: MemoryLimit | None
+) -> Offer:
+    """Describe this member's data and limits. Raises Fatal."""
     with convert_os_errors(database_path, "read"):
         database_bytes = database_path.stat().st_size
     return Offer(

@@ -1,0 +1,259 @@
+"""Forecasts whether a node will start in the place of an etcd that may still be running (`danube-raft-etcd --check`).
+
+- It follows the steps of `start.py`, and calls their `check_…` functions. A rule of the start belongs there.
+- It changes nothing: it creates no file, listens on no port, and holds no lock beyond an instant.
+- A failed step is recorded, and the steps that do not depend on it still run.
+- What the running etcd holds is no obstacle: its lock, its ports and its memory.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from danube_raft.config import MIB, Config, split_listen_address
+from danube_raft.config.etcd_urls import LISTEN_SETTINGS
+from danube_raft.config.native_ports import has_other_seeds
+from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.errors import Fatal, PortInUse
+from danube_raft.etcd_file.member_dir import MemberDirReport
+from danube_raft.net import bind_tcp_socket, lookup
+from danube_raft.node.bootstrap.conversion import forecast
+from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
+from danube_raft.node.certificate_check import find_certificate_obstacles
+from danube_raft.node.key_delivery.channel import NotListening, connect
+from danube_raft.node.memory_budget import IDLE_BYTES, OVERHEAD_BYTES, apply_limit_setting
+from danube_raft.node.start import check_prerequisites, resolve_config
+from danube_raft.node.system.memory import MemoryLimit, SystemMemory
+from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.storage.converted_dir import ConvertedDir
+from danube_raft.storage.data_dir import DataDir, locate_store
+from danube_raft.storage.etcd_fence import DATABASE, has_etcd_data
+from danube_raft.storage.ownership import user_name
+
+
+@dataclass
+class Findings:
+    """The result of a check."""
+
+    facts: list[str] = field(default_factory=list)
+    """What was examined."""
+    warnings: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)
+    """Why the swap would fail, each with its remedy."""
+
+    @contextmanager
+    def guard(self) -> Iterator[None]:
+        """Record a Fatal error as an obstacle, and continue after the block."""
+        try:
+            yield
+        except Fatal as error:
+            self.obstacles.append(error.message)
+
+
+class _Occupant(NamedTuple):
+    """The etcd or the node that runs on the data directory."""
+
+    pid: int
+    """0 if the process is not visible, as from another container."""
+
+    def may_listen_on(self, port: int) -> bool:
+        """False only if the sockets of the process and its children are visible, and none has the port."""
+        with suppress(psutil.Error, OSError):
+            if self.pid:
+                parent = psutil.Process(self.pid)
+                processes = (parent, *parent.children(recursive=True))
+                return any(link.laddr[1:] == (port,) for each in processes for link in each.net_connections("tcp"))
+        return True
+
+
+def check_swap(config: Config, findings: Findings, client_certificate: str = "", wal_dir: str = "") -> None:
+    """Add to `findings` what a start with these settings would meet. `wal_dir` is etcd's `--wal-dir`."""
+    guard, data_dir = findings.guard, ConvertedDir(config.data_dir)
+    with guard():
+        config = resolve_config(config, umask=0o077)
+    with guard():
+        check_prerequisites(config)
+    occupant, report = _find_occupant(data_dir), None
+    with guard():
+        _check_permissions(data_dir, findings)
+    with guard():
+        report = _check_layout(config, data_dir, occupant, Path(wal_dir) if wal_dir else None, findings)
+    _check_listeners(config, occupant, findings)
+    with guard():
+        _check_certificates(config, report, client_certificate, findings)
+    memory_limit = _check_memory_limit(config, occupant, findings)
+    if report is not None:
+        with guard():
+            _check_peers(config, report, occupant, findings)
+        with guard():
+            data = forecast.forecast_data(config, data_dir.member_dir, report, memory_limit, occupant is not None)
+            findings.facts.append(f"data: {data.summary}")
+            findings.warnings += data.warnings
+            findings.obstacles += [error.message for error in data.obstacles]
+
+
+# ---------------------------------------------------------------- the directory
+
+
+def _check_permissions(data_dir: ConvertedDir, findings: Findings) -> None:
+    with suppress(OSError):
+        if (owner := data_dir.path.stat().st_uid) != os.geteuid():
+            findings.warnings.append(
+                f"{data_dir.path} belongs to user {user_name(owner)}, but the permissions were checked for user "
+                f"{user_name(os.geteuid())}: run the check as the user that runs etcd"
+            )
+    data_dir.check_is_writable()
+
+
+def _find_occupant(data_dir: ConvertedDir) -> _Occupant | None:
+    """etcd locks its database, and a node its store. Both wait for a lock that is held for an instant."""
+    for path in (data_dir.member_dir / DATABASE, data_dir.store.path / "lock", data_dir.path / "lock"):
+        try:
+            with path.open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return _Occupant(_find_lock_holder(path))
+        except PermissionError:
+            return _Occupant(0)
+        except OSError:
+            continue
+    return None
+
+
+def _find_lock_holder(path: Path) -> int:
+    """The device in /proc/locks differs from that of `stat` on some file systems, so the open files decide."""
+    with suppress(OSError):
+        pattern = rf"^\d+: FLOCK +\w+ +WRITE +(\d+) \w+:\w+:{path.stat().st_ino} "
+        for pid in re.findall(pattern, Path("/proc/locks").read_text(), re.MULTILINE):
+            try:
+                for link in Path("/proc", pid, "fd").iterdir():
+                    with suppress(FileNotFoundError):
+                        if link.samefile(path):
+                            return int(pid)
+            except PermissionError:
+                return int(pid)
+    return 0
+
+
+def _check_layout(
+    config: Config, data_dir: ConvertedDir, occupant: _Occupant | None, wal_dir: Path | None, findings: Findings
+) -> MemberDirReport | None:
+    """Return the report on etcd's files, if a start would convert them. Raises Fatal."""
+    subject = f"data directory: {data_dir.path}"
+    if data_dir.needs_conversion() and has_etcd_data(data_dir.member_dir):
+        report = forecast.read_report(data_dir.member_dir, wal_dir)
+        state = "stopped" if occupant is None else "running"
+        findings.facts.append(f"{subject} holds member {report.label} of etcd, which is {state}")
+        forecast.check_report(report, occupant is not None, findings.guard)
+        if report.is_index_lazy:
+            findings.warnings.append(
+                "etcd 3.4 records its progress only with a change of keys: stop its clients and put any key before "
+                "you stop it, or the conversion may be unable to prove that the database is complete"
+            )
+        return report
+    if data_dir.needs_conversion():
+        findings.facts.append(f"{subject} holds an incomplete conversion, which the next start resumes")
+    elif data_dir.is_new_member():
+        findings.warnings.append(
+            f"{data_dir.path} holds no data, so the node would start as a new member. If etcd has data, check the "
+            "data directory, the working directory and the volume"
+        )
+        if config.expect_data:
+            DataDir(locate_store(config.data_dir)).check_has_data()
+        data_dir.check_can_create_store_dir()
+        check_can_start_empty(config)
+    else:
+        if data_dir.is_new():
+            data_dir.check_can_create_store_dir()
+        findings.facts.append(f"{subject} already belongs to danube-raft, so nothing is left to convert")
+    return None
+
+
+# ---------------------------------------------------------------- addresses
+
+
+def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findings) -> None:
+    listeners = [("raft_listen", resolve_listen_address(address)) for address in config.raft_listen_addresses]
+    listeners += [("client_listen", resolve_listen_address(config.client_listen))] if config.has_client_port else []
+    listeners += [("health_listen", config.health_listen)] if config.health_listen else []
+    for name in LISTEN_SETTINGS:
+        for url in config.parse_etcd_urls(name):
+            if not url.is_unix:
+                listeners.append((name, url.address))
+            elif not os.access(Path(url.address).parent, os.W_OK | os.X_OK):
+                findings.obstacles.append(
+                    f"cannot create the socket {url.address} ({name}): let this user write to its directory"
+                )
+    for name, address in dict.fromkeys(listeners):
+        with findings.guard():
+            _check_can_bind(name, address, occupant)
+    findings.facts.append(f"listen addresses: {', '.join(dict.fromkeys(address for _, address in listeners))}")
+
+
+def _check_can_bind(setting_name: str, address: str, occupant: _Occupant | None) -> None:
+    host, port = split_listen_address(setting_name, address)
+    try:
+        bind_tcp_socket(host, port).close()
+    except OSError as error:
+        remedy = "specify an address of this host, and a port that this user may bind"
+        if error.errno == errno.EADDRINUSE:
+            if occupant is not None and occupant.may_listen_on(port):
+                return
+            remedy = "its process does not run on this data directory, so correct the flags or free the port"
+        raise PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}; {remedy}") from None
+
+
+def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | None, findings: Findings) -> None:
+    addresses = list_other_addresses(config, report)
+    for address in addresses:
+        try:
+            connect(address).close()
+        except NotListening as error:
+            # Once this member is stopped, the others are probably stopped too.
+            is_obstacle = occupant is not None or not lookup(address)
+            (findings.obstacles if is_obstacle else findings.warnings).append(
+                f"the member at {address} is unreachable: {error}. The conversion waits for all members, so start "
+                "it, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
+            )
+    findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")
+
+
+# ---------------------------------------------------------------- certificates and memory
+
+
+def _check_certificates(config: Config, report: MemberDirReport | None, client_file: str, findings: Findings) -> None:
+    has_peers = has_other_seeds(config) if report is None else len(report.members) > 1
+    for obstacle in find_certificate_obstacles(config, client_file, has_peers=has_peers):
+        (findings.obstacles if obstacle.is_certain else findings.warnings).append(obstacle.message)
+    paths = (config.raft_cert_file, config.raft_client_cert_file, config.etcd_cert_file, client_file)
+    findings.facts.append(f"certificates: {', '.join(dict.fromkeys(filter(None, paths))) or 'none'}")
+    if config.etcd_client_ca_file and not client_file:
+        findings.warnings.append("no certificate of a client was checked: pass each kind with --check=CLIENT_CERT")
+
+
+def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Findings) -> MemoryLimit | None:
+    """Return the limit that the node would have. It inherits the limits of etcd from their launcher."""
+    pid = occupant.pid if occupant is not None else 0
+    if not SystemMemory(pid=pid).has_cgroup and SystemMemory().has_cgroup:
+        pid = 0
+    limit = apply_limit_setting(config, SystemMemory(pid=pid).read_limit())
+    if limit is None:
+        return None
+    origin = f"process {pid}" if pid else "this check, because the launcher's limit is not visible"
+    findings.facts.append(f"memory limit: {limit.limit_bytes // MIB} MiB ({limit.source}) for {origin}")
+    if limit.limit_bytes < IDLE_BYTES and not config.memory_limit_bytes:
+        findings.obstacles.append(
+            f"the memory limit of {limit.limit_bytes // MIB} MiB ({limit.source}) is too low even for an empty node: "
+            f"raise it to at least {OVERHEAD_BYTES // MIB} MiB"
+        )
+    return limit
