@@ -6,18 +6,22 @@ import base64
 import contextlib
 import ipaddress
 import re
+from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _INTEGER_TAG, _SEQUENCE_TAG, _TIME_TAGS = 0x02, 0x30, (0x17, 0x18)
 _PEM_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
 _PEM_CERTIFICATE_PATTERN = re.compile(
-    rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
+    rb"^(?:\xef\xbb\xbf)?-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE
 )
 _DER_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 _EXTENSIONS_TAG = 0xA3
-_EXTENDED_KEY_USAGE_OID = bytes.fromhex("551d25")
+_KEY_USAGE_OID, _AUTHORITY_KEY_ID_OID, _EXTENDED_KEY_USAGE_OID = map(bytes.fromhex, ("551d0f", "551d23", "551d25"))
+_RSA_OID = bytes.fromhex("2a864886f70d010101")
+_LABEL_BY_OID = {b"U\x04\x03": "CN", b"U\x04\x06": "C", b"U\x04\x0a": "O", b"U\x04\x0b": "OU"}
 _CLIENT_AUTHENTICATION_OID = bytes.fromhex("2b06010505070302")
+MAX_NAME_CHARS = 100
 
 
 class DerElement(NamedTuple):
@@ -43,38 +47,106 @@ def split_der(der: bytes) -> list[DerElement]:
     return elements
 
 
+class Certificate(NamedTuple):
+    """The fields of a certificate, still encoded. The `ssl` module decodes only verified certificates and CAs."""
+
+    der: bytes
+    issuer: bytes
+    validity: bytes
+    subject: bytes
+    public_key: bytes
+    extension_by_oid: dict[bytes, bytes]
+
+    @property
+    def has_authority_key_id(self) -> bool:
+        return _AUTHORITY_KEY_ID_OID in self.extension_by_oid
+
+    @property
+    def allows_signatures(self) -> bool:
+        """Whether `keyUsage` has its first bit, or is absent."""
+        usage = self.extension_by_oid.get(_KEY_USAGE_OID)
+        return usage is None or usage[3:4] >= b"\x80"
+
+    @property
+    def rsa_key_bits(self) -> int:
+        """0 for other kinds of keys."""
+        with contextlib.suppress(ValueError, IndexError):
+            algorithm, key = split_der(self.public_key)
+            if _RSA_OID in algorithm.content:
+                return int.from_bytes(split_der(split_der(key.content[1:])[0].content)[0].content).bit_length()
+        return 0
+
+
+def split_pem(pem: bytes) -> tuple[bytes, ...]:
+    """Return the certificates in a PEM file in DER format, without those that are not valid Base64."""
+    certificates = []
+    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
+        with contextlib.suppress(ValueError):
+            certificates.append(base64.b64decode(body))
+    return tuple(certificates)
+
+
+def parse_certificates(ders: Iterable[bytes]) -> tuple[Certificate, ...]:
+    """Parse DER certificates (RFC 5280, section 4.1), without those that are malformed."""
+    certificates = []
+    for der in ders:
+        # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep a node from serving.
+        with contextlib.suppress(ValueError, IndexError):
+            certificates.append(_parse_certificate(der))
+    return tuple(certificates)
+
+
+def _parse_certificate(der: bytes) -> Certificate:
+    tbs_certificate, *_ = split_der(split_der(der)[0].content)
+    fields = [field for field in split_der(tbs_certificate.content) if field.tag != _DER_VERSION_TAG]
+    _serial, _algorithm, issuer, validity, subject, public_key, *_ = (field.content for field in fields)
+    extension_by_oid = {}
+    for tag, content in fields:
+        for extension in split_der(split_der(content)[0].content) if tag == _EXTENSIONS_TAG else ():
+            oid, *_, value = split_der(extension.content)
+            extension_by_oid[oid.content] = value.content
+    return Certificate(der, issuer, validity, subject, public_key, extension_by_oid)
+
+
+def format_name(name: bytes) -> str:
+    """Quote the main attributes of a subject or an issuer. The result is safe for a log line."""
+    attributes = []
+    with contextlib.suppress(ValueError):
+        for attribute in (attribute for part in split_der(name) for attribute in split_der(part.content)):
+            oid, value = split_der(attribute.content)
+            if label := _LABEL_BY_OID.get(oid.content):
+                attributes.append(f"{label}={value.content.decode(errors='replace')}")
+    return repr(", ".join(attributes)[-MAX_NAME_CHARS:])
+
+
 def earliest_expiry(pem: bytes) -> int | None:
     """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
     expiries = []
-    for body in _PEM_CERTIFICATE_PATTERN.findall(pem):
-        # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep a node from serving.
-        with contextlib.suppress(ValueError, IndexError):
-            expiries.append(_parse_certificate_expiry(base64.b64decode(body)))
+    for certificate in parse_certificates(split_pem(pem)):
+        with contextlib.suppress(ValueError):
+            _not_before, (tag, time), *_ = split_der(certificate.validity)
+            if tag == _UTC_TIME_TAG:
+                time = (b"19" if time >= b"50" else b"20") + time
+            expiries.append(int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()))
     return min(expiries, default=None)
-
-
-def _parse_certificate_expiry(certificate: bytes) -> int:
-    """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
-    certificate_element = split_der(certificate)[0]
-    tbs_certificate = split_der(certificate_element.content)[0]
-    fields = (element for element in split_der(tbs_certificate.content) if element.tag != _DER_VERSION_TAG)
-    _serial, _algorithm, _issuer, validity, *_ = fields
-    _not_before, (tag, time), *_ = split_der(validity.content)
-    if tag == _UTC_TIME_TAG:
-        time = (b"19" if time >= b"50" else b"20") + time
-    return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
 
 
 def allows_client_authentication(certificate: bytes) -> bool:
     """Whether a DER certificate lists that purpose, or none (RFC 5280, section 4.2.1.12). Raises ValueError."""
-    tbs_certificate, *_ = split_der(split_der(certificate)[0].content)
-    for tag, content in split_der(tbs_certificate.content):
-        for extension in split_der(split_der(content)[0].content) if tag == _EXTENSIONS_TAG else ():
-            oid, *_, value = split_der(extension.content)
-            if oid.content == _EXTENDED_KEY_USAGE_OID:
-                purposes = split_der(split_der(value.content)[0].content)
-                return any(purpose.content == _CLIENT_AUTHENTICATION_OID for purpose in purposes)
-    return True
+    usage = _parse_certificate(certificate).extension_by_oid.get(_EXTENDED_KEY_USAGE_OID)
+    return usage is None or any(oid == _CLIENT_AUTHENTICATION_OID for _, oid in split_der(split_der(usage)[0].content))
+
+
+def list_hosts(certificate: Any) -> tuple[list[str], list[str]]:
+    """Return the DNS names and the IP addresses in a certificate that the `ssl` module has decoded."""
+    entries = certificate.get("subjectAltName", ())
+    names = [value for kind, value in entries if kind == "DNS"]
+    return names, [value.strip() for kind, value in entries if kind == "IP Address"]
+
+
+def read_common_name(certificate: Any) -> str:
+    """Return the last common name, which is the one that etcd uses, of a certificate that `ssl` has decoded."""
+    return ["", *(value for rdn in certificate["subject"] for name, value in rdn if name == "commonName")][-1]
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:
@@ -114,4 +186,5 @@ def is_valid_for_host(names: list[str], ips: list[str], host: str) -> bool:
     if ip := parse_ip(host):
         return ip in map(parse_ip, ips)
     host = host.lower().removesuffix(".")
-    return any(name.lower() in (host, "*." + host.partition(".")[2]) for name in names)
+    label, _, domain = host.partition(".")
+    return any(name.lower() == host or bool(label and domain and name.lower() == f"*.{domain}") for name in names)

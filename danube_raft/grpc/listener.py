@@ -159,4 +159,9 @@ def _describe_tls_error(error: ssl.SSLError) -> str:
         return f"the client certificate was rejected: {error.verify_message}"
     if error.reason in ("HTTP_REQUEST", "WRONG_VERSION_NUMBER"):
         return "the client does not use TLS"
-    return (error.reason or str(error)).lower().replace("_", " ")
+    reason = (error.reason or str(error)).lower().replace("_", " ")
+    if reason == "peer did not return a certificate":
+        return f"{reason}; give the client a certificate of a CA in etcd_client_ca_file"
+    if " alert " in reason and ("certificate" in reason or "unknown ca" in reason):
+        return f"{reason}; the client rejects etcd_cert_file, so check its CA file and the host name that it uses"
+    return reason

@@ -1,13 +1,38 @@
-"""Finds the certificates that cannot work, by running the node's TLS contexts against each other in memory."""
+"""Finds the certificates that cannot work, by running the node's TLS contexts against each other in memory.
+
+The node stands in for its peers, which normally have the same CAs and settings. An obstacle is certain only if no
+settings of another host could remove it. A client verifies the etcd port's certificate with its own CAs and rules,
+which are unknown here, so that certificate only has to complete a handshake.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import logging
+import ssl
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from danube_raft.config import Config
-from danube_raft.config.certificates import server_context
-from danube_raft.config.peer_certificates import build_peer_context
+from danube_raft.config import Config, x509
+from danube_raft.config.certificate_faults import (
+    SMALL_CA_KEY_REMEDY,
+    UNKNOWN_ISSUER_CODES,
+    describe_load_error,
+    names_trusted_issuer,
+)
+from danube_raft.config.certificates import describe_client_rejection, read_revoked_client_serials, server_context
+from danube_raft.config.peer_certificates import build_peer_context, own_certificate_prefix
+from danube_raft.config.tls_context import create_lenient_client, present_chain
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import parse_host
+from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection
+
+MAX_HANDSHAKE_ROUND_TRIPS = 4
+MIN_RSA_KEY_BITS = 2_048
+
+log = logging.getLogger("danube_raft.bootstrap")
 
 
 class CertificateObstacle(NamedTuple):
@@ -27,11 +52,127 @@ def find_certificate_obstacles(
     `config.raft_address` must be the address that the other members dial. Without `has_peers`, no obstacle of a peer
     certificate is certain, because a single member makes no handshake.
     """
+    obstacles: list[CertificateObstacle] = []
+    for check in (_check_peer_certificates(config, has_peers), _check_port(config, client_cert_file, client_key_file)):
+        try:
+            obstacles.extend(check)
+        except ConfigInvalid as error:
+            obstacles.append(CertificateObstacle(error.message))
+        except OSError as error:
+            obstacles.append(CertificateObstacle(f"cannot read {error.filename}: {error.strerror or error}"))
+    return list(dict.fromkeys(obstacles))
+
+
+def check_certificates(config: Config, *, needs_peers: bool) -> None:
+    """Raise ConfigInvalid for the certain obstacles, and log the others."""
+    obstacles = find_certificate_obstacles(config, has_peers=needs_peers)
+    for message, is_certain in obstacles:
+        if not is_certain:
+            log.warning("%s", message)
+    if messages := [message for message, is_certain in obstacles if is_certain]:
+        raise ConfigInvalid(". ".join(messages))
+
+
+def _check_peer_certificates(config: Config, has_peers: bool) -> Iterator[CertificateObstacle]:
+    if not config.raft_cert_file:
+        return
+    for is_listener in (True, False):
+        setting = f"{own_certificate_prefix(config, is_listener=is_listener)}_cert_file"
+        path = getattr(config, setting)
+        for cause, is_certain in _list_peer_faults(config, path, is_listener):
+            verb = "reject" if is_certain else "with this node's settings reject"
+            yield CertificateObstacle(f"peers {verb} {setting} = {path!r}{cause}", is_certain and has_peers)
+
+
+def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[tuple[str, bool]]:
+    """Yield each cause for which a peer rejects the certificate of one role, and whether it is certain."""
+    chain = x509.split_pem(Path(path).read_bytes())
+    verifier = build_peer_context(config, is_listener=not is_listener)
+    owner = build_peer_context(config, is_listener=is_listener)
+    # Each role is reported separately.
+    owner.verify_mode = ssl.CERT_NONE
     try:
-        if config.has_key_delivery:
-            build_peer_context(config, is_listener=True)
-        if config.etcd_cert_file:
-            server_context(config)
-    except ConfigInvalid as error:
-        return [CertificateObstacle(error.message)]
-    return []
+        client, server = _shake_hands(*((verifier, owner) if is_listener else (owner, verifier)))
+    except ssl.SSLCertVerificationError as error:
+        is_foreign = error.verify_code in UNKNOWN_ISSUER_CODES and not names_trusted_issuer(
+            x509.parse_certificates(chain), verifier.cas
+        )
+        yield f": {error.verify_message}", not is_foreign
+        if is_foreign and config.raft_ca_file != path:
+            # The peers may trust a CA that this node does not. The other faults would remain.
+            yield from _list_peer_faults(replace(config, raft_ca_file=path), path, is_listener)
+        return
+    except ssl.SSLError as error:
+        yield f": {_describe_handshake_error(error)}", True
+        return
+    session = client if is_listener else server
+    if is_listener and (mismatch := describe_host_mismatch(session, parse_host(config.raft_address))):
+        yield f", {mismatch}", True
+    if rejection := describe_rejection(config, session):
+        yield f", {rejection}", False
+
+
+def _check_port(config: Config, client_cert_file: str, client_key_file: str) -> Iterator[CertificateObstacle]:
+    if not (config.etcd_listen and config.has_etcd_certificate):
+        return
+    server = server_context(config)
+    for ca in server.cas:
+        if 0 < ca.rsa_key_bits < MIN_RSA_KEY_BITS:
+            yield CertificateObstacle(
+                f"the etcd port rejects all certificates of the CA {x509.format_name(ca.subject)} in "
+                f"etcd_client_ca_file, because its key is too weak; {SMALL_CA_KEY_REMEDY}",
+                is_certain=False,
+            )
+    if not config.etcd_cert_file:
+        return
+    server.verify_mode = ssl.CERT_NONE
+    try:
+        _shake_hands(create_lenient_client(), server)
+    except ssl.SSLError as error:
+        cause = _describe_handshake_error(error)
+        yield CertificateObstacle(f"etcd_cert_file = {config.etcd_cert_file!r} cannot be used: {cause}")
+        return
+    if client_cert_file and (cause := _describe_client_fault(config, client_cert_file, client_key_file)):
+        yield CertificateObstacle(f"the etcd port rejects the client certificate {client_cert_file!r}: {cause}")
+
+
+def _describe_client_fault(config: Config, certificate_file: str, key_file: str) -> str:
+    if not (chain := x509.split_pem(Path(certificate_file).read_bytes())):
+        return "the file holds no certificate in PEM format"
+    if not config.etcd_client_ca_file:
+        return ""
+    client, server = create_lenient_client(), server_context(config)
+    try:
+        if key_file:
+            client.load_cert_chain(certificate_file, key_file, password="")
+    except (OSError, ValueError) as error:
+        return describe_load_error(error)
+    try:
+        if not key_file:
+            server.set_ciphers("ECDHE")
+        session: Any = _shake_hands(client, server)[1] if key_file else present_chain(server, chain)
+    except ssl.SSLCertVerificationError as error:
+        return error.verify_message
+    except ssl.SSLError as error:
+        return _describe_handshake_error(error)
+    links = [link.get_info() for link in session._sslobj.get_unverified_chain()]  # noqa: SLF001 -- public since 3.13
+    return describe_client_rejection(config, links, read_revoked_client_serials(config))
+
+
+def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    """Return the sessions of the client and the server. Raises the SSLError of the end that fails first."""
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sessions = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
+    for session in sessions * MAX_HANDSHAKE_ROUND_TRIPS:
+        with suppress(ssl.SSLWantReadError):
+            session.do_handshake()
+    return sessions
+
+
+def _describe_handshake_error(error: ssl.SSLError) -> str:
+    if "KEY_TOO_SMALL" in str(error) or "MD_TOO_WEAK" in str(error):
+        return describe_load_error(error)
+    return (
+        f"no handshake is possible ({(error.reason or str(error)).lower().replace('_', ' ')}); use an RSA, ECDSA or "
+        "Ed25519 key with the keyUsage digitalSignature, and tls_cipher_suites that match the key"
+    )

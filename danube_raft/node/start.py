@@ -169,6 +169,10 @@ def provide_cluster_keys(
                 "nodes that still use them. Set raft_cert_file again, or restart all nodes without it and delete "
                 "cluster.key from their data directories"
             )
+        if config.etcd_cert_file:
+            from danube_raft.node.certificate_check import check_certificates  # noqa: PLC0415 -- it imports ssl
+
+            check_certificates(config, needs_peers=False)
         yield known_keys
         return
     from danube_raft.node.key_delivery.provision import start_key_delivery  # noqa: PLC0415 -- it imports ssl

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import logging
 import ssl
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from danube_raft.config import Config
-from danube_raft.config.certificates import read_revoked_client_serials, server_context
-from danube_raft.config.peer_certificates import split_names
-from danube_raft.config.x509 import earliest_expiry, is_valid_for_host, parse_revoked_serials
+from danube_raft.config.certificates import describe_client_rejection, read_revoked_client_serials, server_context
+from danube_raft.config.tls_context import TlsContext
+from danube_raft.config.x509 import earliest_expiry, parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
 
@@ -30,7 +31,7 @@ class Certificates:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self.context: ssl.SSLContext | None = None
+        self.context: TlsContext | None = None
         """None: the port has no TLS."""
         self.is_client_certificate_optional = False
         """Whether a client may connect without a certificate although there is a client CA."""
@@ -55,6 +56,10 @@ class Certificates:
     def _prepare_context(self, verify_mode: ssl.VerifyMode) -> ssl.SSLContext | None:
         context = self.context
         if context is not None and self._config.etcd_client_ca_file:
+            if context.held_back_cas:
+                # While the files are unusable, the connections share the previous context.
+                with suppress(ConfigInvalid):
+                    context = server_context(self._config)
             context.verify_mode = verify_mode
         return context
 
@@ -65,18 +70,10 @@ class Certificates:
             return ""
         if (revoked_serials := self._revoked_serials) is None:
             return "etcd_client_crl_file cannot be used"
-        if revoked_serials:
-            # The public method exists only since Python 3.13, and returns undecoded certificates.
-            chain = [link.get_info() for link in session._sslobj.get_unverified_chain() or ()]  # noqa: SLF001
-            for link in (certificate, *chain):
-                if int(link["serialNumber"], 16) in revoked_serials:
-                    return f"the serial number {link['serialNumber']} is revoked in etcd_client_crl_file"
-        names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
-        ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
-        allowed_hosts = self._config.etcd_allowed_hostnames
-        if allowed_hosts and not any(is_valid_for_host(names, ips, host) for host in split_names(allowed_hosts)):
-            return "it is valid for none of etcd_allowed_hostnames"
-        return ""
+        # The public method exists only since Python 3.13, and returns undecoded certificates.
+        links = session._sslobj.get_unverified_chain() if revoked_serials else None  # noqa: SLF001
+        chain = [certificate, *(link.get_info() for link in links or ())]
+        return describe_client_rejection(self._config, chain, revoked_serials)
 
     def refresh(self) -> None:
         """Reload the files if they have changed. Blocks on the file system."""

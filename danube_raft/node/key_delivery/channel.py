@@ -25,7 +25,13 @@ from typing import Any, TypeVar
 
 from danube_raft.config import Config
 from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
-from danube_raft.config.x509 import allows_client_authentication, is_valid_for_host, parse_ip
+from danube_raft.config.x509 import (
+    allows_client_authentication,
+    is_valid_for_host,
+    list_hosts,
+    parse_ip,
+    read_common_name,
+)
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
@@ -111,10 +117,11 @@ def dial(config: Config, address: str) -> Iterator[PeerChannel]:
             if has_inner_session:
                 connection = TlsStream(outer, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
                 # The listener has no source address, but could connect from the address at which it responds.
-                client_rejection = _describe_rejection(config, connection, listener_ip, host)
+                client_rejection = describe_rejection(config, connection.session, listener_ip, host)
             else:
                 client_rejection = _describe_missing_client_purpose(outer)
-            _reject_if_any(connection, _describe_rejection(config, outer) or client_rejection)
+            server_rejection = describe_host_mismatch(outer.session, host) or describe_rejection(config, outer.session)
+            _reject_if_any(connection, server_rejection or client_rejection)
         yield PeerChannel(connection)
 
 
@@ -126,11 +133,10 @@ def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Ite
         has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
         if config.raft_cert_file:
             if has_inner_session:
-                context = build_peer_context(config, is_listener=False)
                 # This end has dialed no host. The dialer's address is checked against its client certificate.
-                context.check_hostname = False
-                connection = TlsStream(outer, context, source_ip, IO_TIMEOUT_S)
-            rejection = _describe_rejection(config, outer, source_ip) or _describe_rejection(config, connection)
+                connection = TlsStream(outer, build_peer_context(config, is_listener=False), source_ip, IO_TIMEOUT_S)
+            rejection = describe_rejection(config, outer.session, source_ip)
+            rejection = rejection or describe_rejection(config, connection.session)
             _reject_if_any(connection, rejection)
         yield PeerChannel(connection)
 
@@ -140,7 +146,7 @@ def _convert_errors() -> Iterator[None]:
     try:
         yield
     except ssl.SSLCertVerificationError as error:
-        raise ChannelFailed(f"its certificate is invalid: {error.verify_message.rstrip('.')}") from None
+        raise ChannelFailed(f"its certificate is invalid: {error.verify_message}") from None
     except ssl.SSLError as error:
         raise _convert_tls_error(error) from None
     except TimeoutError:
@@ -182,51 +188,68 @@ def _reject_if_any(connection: TlsStream, reason: str) -> None:
 
 
 def _describe_missing_client_purpose(connection: TlsStream) -> str:
-    chain = (ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in _verified_chain(connection))
+    chain = (
+        ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in _verified_chain(connection.session)
+    )
     if all(map(allows_client_authentication, chain)):
         return ""
     return "which does not allow client authentication. To use a separate client certificate, upgrade that node"
 
 
-def _describe_rejection(config: Config, connection: TlsStream, source_ip: str = "", dialed_host: str = "") -> str:
-    """Apply the checks that OpenSSL's handshake does not. An empty `source_ip` is not checked.
+def describe_host_mismatch(session: ssl.SSLObject, host: str) -> str:
+    """Return a relative clause about a server's certificate that is not valid for `host`; empty if it is valid."""
+    certificate = session.getpeercert()
+    if is_valid_for_host(*list_hosts(certificate), host):
+        return ""
+    return f"{_describe_hosts(certificate)}, but not for {host}; reissue it with that host in its subjectAltName"
+
+
+def describe_rejection(config: Config, session: ssl.SSLObject, source_ip: str = "", dialed_host: str = "") -> str:
+    """Apply the checks of both roles that OpenSSL's handshake does not. An empty `source_ip` is not checked.
 
     Returns a relative clause about a certificate that must be rejected; empty if it is acceptable.
     """
-    certificate: Any = connection.session.getpeercert()
+    certificate = session.getpeercert()
     assert certificate, "the handshake requires a verified certificate"
-    if revoked_serials := _chain_serials(connection) & read_revoked_serials(config):
-        return f"which is revoked in raft_crl_file (serial number {min(revoked_serials):X})"
-    # Go, and therefore etcd, uses the last common name.
-    *_, common_name = "", *(value for rdn in certificate["subject"] for name, value in rdn if name == "commonName")
+    common_name, (names, ips) = read_common_name(certificate), list_hosts(certificate)
+    if revoked_serials := _chain_serials(session) & read_revoked_serials(config):
+        return (
+            f"which is revoked in raft_crl_file (common name {common_name!r}, serial number "
+            f"{min(revoked_serials):X}); issue a new certificate"
+        )
     if config.raft_allowed_cns and common_name not in split_names(config.raft_allowed_cns):
-        return f"whose common name {common_name!r} is not in raft_allowed_cns"
-    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"]
-    ips = [value.strip() for kind, value in certificate.get("subjectAltName", ()) if kind == "IP Address"]
-    valid_hosts = _make_printable(", ".join(names + ips)) or "no host"
+        return f"whose common name {common_name!r} is not in raft_allowed_cns; add the name, or reissue the certificate"
     if config.raft_allowed_hostnames and not any(
         is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
     ):
-        return f"which is valid for {valid_hosts}, but for none of raft_allowed_hostnames"
+        return f"{_describe_hosts(certificate)}, but for none of raft_allowed_hostnames; reissue it for one of them"
     if config.raft_skip_client_san or (dialed_host and is_valid_for_host(names, ips, dialed_host)):
         return ""
     if source_ip and (names or ips) and not _is_valid_for_source(names, ips, source_ip):
-        return f"which is valid for {valid_hosts}, but not for the source address {source_ip}"
+        return (
+            f"{_describe_hosts(certificate)}, but not for the source address {source_ip}; reissue it with that "
+            "address, or set raft_skip_client_san"
+        )
     return ""
 
 
-def _verified_chain(connection: TlsStream) -> Any:
+def _describe_hosts(certificate: Any) -> str:
+    names, ips = list_hosts(certificate)
+    valid_hosts = _make_printable(", ".join(names + ips)) or "no host"
+    return f"which has the common name {read_common_name(certificate)!r} and is valid for {valid_hosts}"
+
+
+def _verified_chain(session: Any) -> Any:
     # The public method exists only since Python 3.13, and returns undecoded certificates.
-    session: Any = connection.session
     return session._sslobj.get_verified_chain()  # noqa: SLF001
 
 
-def _chain_serials(connection: TlsStream) -> set[int]:
+def _chain_serials(session: ssl.SSLObject) -> set[int]:
     """Return the serial numbers of the verified chain, so that revoking an intermediate CA takes effect.
 
     The root is exempt, because it may have the same serial number as a certificate that it has issued and revoked.
     """
-    leaf, *issuers = (certificate.get_info() for certificate in _verified_chain(connection))
+    leaf, *issuers = (certificate.get_info() for certificate in _verified_chain(session))
     intermediates = (issuer for issuer in issuers if issuer["subject"] != issuer["issuer"])
     return {int(certificate["serialNumber"], 16) for certificate in (leaf, *intermediates)}
 

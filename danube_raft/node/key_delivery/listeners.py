@@ -11,7 +11,8 @@ from contextlib import suppress
 from enum import Enum
 
 from danube_raft.config import Config
-from danube_raft.config.peer_certificates import load_own_certificate
+from danube_raft.config.peer_certificates import own_certificate_prefix
+from danube_raft.config.tls_context import TlsContext
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect
@@ -51,12 +52,12 @@ def identify_listener(config: Config, address: str) -> ListenerKind | None:
 
 def is_etcd_running(config: Config, address: str) -> bool:
     """Whether a peer port of etcd responds at `address`, with TLS or without. Blocks for a few seconds at most."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols([PROBE_ALPN_PROTOCOL])
     if config.raft_cert_file:
         with suppress(ConfigInvalid):
-            load_own_certificate(context, config, is_listener=False)
+            context.load_certificate(config, own_certificate_prefix(config, is_listener=False))
     return any(
         _ETCD_VERSION_MARKER in _fetch(address, _ETCD_VERSION_REQUEST, MAX_RESPONSE_BYTES, tls_context)
         for tls_context in ((context, None) if config.has_key_delivery else (None, context))

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.node.certificate_check import check_certificates
 from danube_raft.node.key_delivery.log import log
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
 from danube_raft.node.key_delivery.sender import KeySender
@@ -45,6 +46,9 @@ def start_key_delivery(
         check_can_start_empty(config)
         addresses = config.seed_nodes
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
+    # A node that has the key or is alone needs no handshake. A seed list may name this node by an unknown alias.
+    is_dialed = not may_generate or (config.raft_address in addresses and len(set(addresses)) > 1)
+    check_certificates(config, needs_peers=is_dialed and not has_delivered_keys(directory))
     keys = await_cluster_keys(
         config, directory, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait
     )

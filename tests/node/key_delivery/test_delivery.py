@@ -181,8 +181,8 @@ REJECTIONS = [
     ("rejected_role", "rejected_name", "verifier_name", "cause"),
     [
         *((role, *rejection) for role in ("sender", "receiver") for rejection in REJECTIONS),
-        ("receiver", "no host", "good", "mismatch"),
-        ("receiver", "wrong host", "skips SAN", "mismatch"),
+        ("receiver", "no host", "good", "valid for no host, but not for 127.0.0.1"),
+        ("receiver", "wrong host", "skips SAN", "but not for 127.0.0.1"),
     ],
 )
 def test_rejected_certificate_gets_no_key_and_both_ends_log(
