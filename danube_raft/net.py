@@ -198,13 +198,23 @@ def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
     host, port = parse_host(address), address.rpartition(":")[2]
     _dns_failures.setdefault(host, _DnsFailure(time.monotonic() + SLOW_LOOKUP_S, "the DNS server is not responding"))
     try:
-        address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(resolvable_host(host), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
         _dns_failures[host] = _DnsFailure(0.0, getattr(error, "strerror", None) or str(error))
         return {}
     _dns_failures.pop(host, None)
     _is_ipv6_only_by_host[host] = all(family == socket.AF_INET6 for family, *_ in address_infos)
     return {f"{_format_ip(family, sockaddr)}:{port}": (family, sockaddr) for family, *_, sockaddr in address_infos}
+
+
+def resolvable_host(host: str) -> str:
+    """Drop a trailing dot that makes the lookup fail. Unlike Go, the C library finds no such name in /etc/hosts."""
+    if host.endswith("."):
+        try:
+            socket.getaddrinfo(host, None)
+        except socket.gaierror:
+            return host[:-1]
+    return host
 
 
 def is_ipv6_only(address: str) -> bool:

@@ -257,11 +257,15 @@ def _reject_if_cluster_has_leader(config: Config) -> None:
 
 def _reject_if_seed_runs_with_key(config: Config) -> None:
     """Raise ConfigInvalid if a seed node is running, because only the cluster key could show that it has no leader."""
+    from danube_raft.config import is_same_address
     from danube_raft.errors import ConfigInvalid
     from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
 
     for address in config.seed_nodes:
-        if address != config.raft_address and identify_listener(config, address) is ListenerKind.NODE_WITH_KEY:
+        if (
+            not is_same_address(address, config.raft_address)
+            and identify_listener(config, address) is ListenerKind.NODE_WITH_KEY
+        ):
             raise ConfigInvalid(
                 f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
                 "stop all its nodes first"

@@ -1,7 +1,7 @@
 """The URLs of this member and the addresses of its peers, with etcd's defaults and checks.
 
-Like etcd, the command checks `--initial-cluster` only while the data directory holds no member. Afterwards the flag is
-often stale, and its addresses are merely places to look for peers.
+As in etcd, the `--initial-*` flags apply only while the data directory holds no member. Afterwards they are often stale
+or missing, and the stored addresses replace them. The flags then supply only what the directory does not store.
 """
 
 from __future__ import annotations
@@ -13,8 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from danube_raft.config import MAX_SEEDS, is_address
+from danube_raft.config import MAX_SEEDS, WILDCARD_HOSTS, is_address, normalize_address, split_address
+from danube_raft.config.addresses import normalize_host
+from danube_raft.config.peer_urls import has_peer_url, peer_url_address
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import is_ip_address, parse_host, resolvable_host
+from danube_raft.node.stored_addresses import StoredAddresses
 
 from .flags import FLAGS
 from .options import EtcdOptions
@@ -38,7 +42,7 @@ def translate_client_urls(options: EtcdOptions) -> dict[str, Any]:
     }
 
 
-def translate_peer_urls(options: EtcdOptions, is_new_member: bool) -> dict[str, Any]:
+def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: StoredAddresses) -> dict[str, Any]:
     """Return the settings for the peer port and the bootstrap. Raises ConfigInvalid."""
     listen_urls = _listen_urls(options, "listen-peer-urls")
     if {url.scheme for url in listen_urls} not in ({"http"}, {"https"}):
@@ -61,20 +65,61 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool) -> dict[str, 
     elif is_new_member and (may_bootstrap or not listed_urls):
         raise _mismatch_error(options, listed_urls, advertised_urls)
     peer_urls = [urls[0] for member, urls in urls_by_member.items() if member != name]
-    seeds = list(dict.fromkeys(url.address for url in (advertised_urls[0], *peer_urls)))
     if is_new_member:
         _check_peers(options, [advertised_urls[0], *peer_urls] if peer_urls else [], listen_urls[0].scheme)
+    own_address, own_urls = _choose_own_address(stored, listen_urls, advertised_urls)
+    if "initial-advertise-peer-urls" in options.values and own_urls != _join(advertised_urls):
+        options.notices.append(
+            f"{options.origin('initial-advertise-peer-urls')} has no effect, as in etcd, because the member has the "
+            f"stored peer URLs {own_urls}. To change them, run `etcdctl member update`"
+        )
+    other_addresses = stored.other_addresses if any(stored) else [url.address for url in peer_urls]
+    seeds = [own_address]
+    for address in other_addresses:
+        if normalize_address(address) not in map(normalize_address, seeds):
+            seeds.append(address)
     if not (is_new_member and may_bootstrap):
         seeds = list(filter(is_address, seeds))[:MAX_SEEDS]
     return {
         "member_name": name,
-        "raft_listen": ",".join(url.address for url in listen_urls),
-        "raft_advertise": advertised_urls[0].address,
-        "etcd_peer_urls": _join(advertised_urls),
-        "seed_nodes": seeds if peer_urls else [],
+        "raft_listen": ",".join(map(_bind_address, listen_urls)),
+        "raft_advertise": own_address,
+        "etcd_peer_urls": own_urls,
+        "seed_nodes": seeds if other_addresses else [],
         "may_bootstrap": may_bootstrap,
         "etcd_max_learners": max(options["max-learners"], 1),
     }
+
+
+def _choose_own_address(
+    stored: StoredAddresses, listen_urls: tuple[Url, ...], advertised_urls: tuple[Url, ...]
+) -> tuple[str, str]:
+    """Return the member's Raft address and its peer URLs."""
+    urls = [url for url in stored.peer_urls if is_address(peer_url_address(url))]
+    if has_peer_url(urls, stored.raft_address):
+        return stored.raft_address, ",".join(urls)
+    is_at_old_address = is_address(stored.raft_address) and _may_receive(listen_urls, stored.raft_address)
+    if urls:
+        # After `etcdctl member update`, a member may restart before its listen URLs have changed.
+        address = peer_url_address(urls[0])
+        has_moved = not is_at_old_address or _may_receive(listen_urls, address)
+        return address if has_moved else stored.raft_address, ",".join(urls)
+    # A node stores no URLs until it has received the converted data.
+    if is_at_old_address and stored.other_addresses and advertised_urls[0].address != stored.raft_address:
+        return stored.raft_address, f"{listen_urls[0].scheme}://{stored.raft_address.replace('%', '%25')}"
+    return advertised_urls[0].address, _join(advertised_urls)
+
+
+def _may_receive(listen_urls: tuple[Url, ...], address: str) -> bool:
+    """Whether a connection to `address` may arrive at one of the URLs without address translation."""
+    host, port = split_address("", address)
+    hosts = {"127.0.0.1" if url.host == "localhost" else url.host for url in listen_urls if int(url.port or 0) == port}
+    return not hosts.isdisjoint((host, *WILDCARD_HOSTS)) if is_ip_address(address) else bool(hosts)
+
+
+def _bind_address(url: Url) -> str:
+    """As in Go, every wildcard stands for all addresses of both IP families."""
+    return f"{'[::]' if url.host in WILDCARD_HOSTS else url.host}:{url.port}"
 
 
 def member_name(options: EtcdOptions) -> str:
@@ -94,9 +139,9 @@ def _urls_or_default(options: EtcdOptions, flag_name: str) -> tuple[Url, ...]:
 def _listen_urls(options: EtcdOptions, flag_name: str) -> tuple[Url, ...]:
     urls = _urls_or_default(options, flag_name)
     for url in urls:
-        if not url.is_unix and url.host != "localhost":
+        if not url.is_unix and not url.address.startswith("localhost:"):
             try:
-                ipaddress.ip_address(url.host.strip("[]"))
+                ipaddress.ip_address(parse_host(url.address))
             except ValueError:
                 raise ConfigInvalid(
                     f"{options.origin(flag_name)}: expected IP in URL for binding ({url.text})"
@@ -153,9 +198,9 @@ def _resolve(urls: tuple[Url, ...]) -> list[tuple[str, str, str]]:
     for url in urls:
         host = url.host
         with suppress(OSError, ValueError):
-            addresses = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
-            host = str(min(addresses, key=lambda address: address[0] != socket.AF_INET)[4][0])
-        resolved_urls.append((url.scheme, host, url.port))
+            addresses = socket.getaddrinfo(resolvable_host(parse_host(url.address)), None, type=socket.SOCK_STREAM)
+            host = normalize_host(str(min(addresses, key=lambda address: address[0] != socket.AF_INET)[4][0]))
+        resolved_urls.append((url.scheme, host, url.port.lstrip("0")))
     return sorted(resolved_urls)
 
 

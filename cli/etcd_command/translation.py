@@ -17,7 +17,8 @@ from danube_raft.config.checks import Guard
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
-from danube_raft.errors import ConfigInvalid
+from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.node.stored_addresses import StoredAddresses, read_stored_addresses
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
 
@@ -45,15 +46,18 @@ _LOG_LEVELS = {"": "info", "debug": "debug", "info": "info", "warn": "warning"}
 
 
 def build_config(options: EtcdOptions, guard: Guard = nullcontext) -> Config:
-    """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal."""
+    """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal.
+
+    The addresses are the effective ones. This changes no file and takes no lock, so etcd may still be running.
+    """
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
     effective_data_dir = os.environ.get(f"{ENV_PREFIX}DATA_DIR", file_settings.values.get("data_dir", data_dir))
-    is_new_member = False
+    is_new_member, stored = False, None
     with guard():
-        is_new_member = _is_new_member(effective_data_dir)
-    settings = translate(options, is_new_member, guard)
+        is_new_member, stored = _inspect_data_dir(options, effective_data_dir)
+    settings = translate(options, is_new_member, guard, stored)
     settings["data_dir"] = data_dir
     config = load(own_file, base_values=settings, file_settings=file_settings, guard=guard)
     for name in options.values:
@@ -71,15 +75,25 @@ def _is_overridden(config: Config, setting: str, value: Any) -> bool:
     return bool(getattr(config, setting) != value)
 
 
-def _is_new_member(raw_data_dir: Any) -> bool:
+def _inspect_data_dir(options: EtcdOptions, raw_data_dir: Any) -> tuple[bool, StoredAddresses | None]:
+    """Return whether the member is new, and the addresses that it has stored."""
     try:
         data_dir = ConvertedDir(parse_setting("data_dir", "str", raw_data_dir))
     except ValueError as error:
         raise ConfigInvalid(f"data_dir = {raw_data_dir!r}: {error}") from None
-    return data_dir.is_new_member()
+    if data_dir.is_new_member():
+        return True, None
+    try:
+        return False, read_stored_addresses(data_dir.path)
+    except Fatal as error:
+        # The node's start repairs the directory or rejects it, with the remedy.
+        options.warnings.append(f"cannot read the stored peer URLs, so the --initial-* flags apply: {error.message}")
+        return False, None
 
 
-def translate(options: EtcdOptions, is_new_member: bool, guard: Guard = nullcontext) -> dict[str, Any]:
+def translate(
+    options: EtcdOptions, is_new_member: bool, guard: Guard = nullcontext, stored: StoredAddresses | None = None
+) -> dict[str, Any]:
     """Return the value of each setting that the options determine, except `data_dir`. Raises ConfigInvalid."""
     scopes = _active_scopes(options, is_new_member)
     for check in (_check_rejected_flags, _check_certificate_flags):
@@ -89,7 +103,7 @@ def translate(options: EtcdOptions, is_new_member: bool, guard: Guard = nullcont
     settings: dict[str, Any] = dict(FIXED_SETTINGS)
     fallible_steps: tuple[Callable[[EtcdOptions], dict[str, Any]], ...] = (
         translate_client_urls,
-        lambda options: translate_peer_urls(options, is_new_member),
+        lambda options: translate_peer_urls(options, is_new_member, stored or StoredAddresses()),
         _translate_timing,
         _translate_compaction,
         lambda options: {"etcd_token_ttl_ms": _token_ttl_ms(options)},

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+from danube_raft.config.addresses import decode_zone, normalize_host
+
 NS_PER_MS = 1_000_000
 NS_PER_HOUR = 3_600_000 * NS_PER_MS
 
@@ -50,7 +52,8 @@ class Url(NamedTuple):
 
     @property
     def host(self) -> str:
-        return self.address.rpartition(":")[0]
+        """The host in its normal form."""
+        return normalize_host(self.address.rpartition(":")[0])
 
     @property
     def port(self) -> str:
@@ -104,7 +107,7 @@ def parse_url(text: str) -> Url:
     scheme, address = scheme.lower(), remainder.removeprefix("//")
     if not colon or scheme not in ("http", "https", "unix", "unixs"):
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
-    url = Url(f"{scheme}:{remainder}", scheme, address)
+    url = Url(f"{scheme}:{remainder}", scheme, decode_zone(address))
     if not url.is_unix:
         if address == remainder or not _HOST_AND_PORT_PATTERN.fullmatch(address.partition("/")[0]):
             raise ValueError(f'URL address does not have the form "host:port": {text}')

@@ -15,7 +15,7 @@ certificates.py  the TLS context of the etcd port
 peer_certificates.py  the TLS contexts of key delivery
 tls_policy.py    the permitted TLS versions and cipher suites
 x509.py          reads certificates and revocation lists
-addresses.py     parses `host:port`
+addresses.py     parses and compares `host:port`
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ from danube_raft.config.addresses import (
     are_member_addresses,
     is_address,
     is_loopback,
+    is_same_address,
+    normalize_address,
+    normalize_addresses,
     split_address,
     split_listen_address,
 )
@@ -52,7 +55,10 @@ __all__ = [
     "are_member_addresses",
     "is_address",
     "is_loopback",
+    "is_same_address",
     "load",
+    "normalize_address",
+    "normalize_addresses",
     "parse_path",
     "scale_snapshot_limit",
     "setting_descriptions",

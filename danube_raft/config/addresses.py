@@ -1,8 +1,19 @@
-"""Parses and classifies the `host:port` addresses of settings and members."""
+"""Parses, classifies and compares the `host:port` addresses of settings and members.
+
+An address is stored, sent and resolved as it was spelled, because earlier releases compare spellings and a trailing dot
+matters to DNS. Two spellings are the same address if they have the same normal form, which `normalize_host` defines:
+
+    Node-1.Example.:02380     node-1.example:2380
+    [2001:DB8:0:0::1]:2380    [2001:db8::1]:2380
+    [::ffff:10.0.0.1]:2380    10.0.0.1:2380
+    [FE80::1%Eth0]:2380       [fe80::1%Eth0]:2380
+"""
 
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable
+from functools import lru_cache
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
@@ -19,8 +30,47 @@ _INVALID_HOST_CHARS = frozenset("/, @<>(){}$'\"")
 """Characters that indicate a URL, a list, quotes, or an unexpanded placeholder."""
 
 
+@lru_cache(maxsize=256)
+def normalize_host(host: str) -> str:
+    """Return the normal form of a host name or an IP address. An IPv6 address gets brackets."""
+    literal, percent_sign, zone = host.strip("[]").partition("%")
+    try:
+        ip = ipaddress.ip_address(literal)
+    except ValueError:
+        return host.lower().removesuffix(".")
+    ip = getattr(ip, "ipv4_mapped", None) or ip
+    return f"[{ip}{percent_sign}{zone}]" if isinstance(ip, ipaddress.IPv6Address) else str(ip)
+
+
+def normalize_address(address: str) -> str:
+    """Return the normal form of `host:port`. Text without a colon stays as it is."""
+    host, colon, port = address.removesuffix("/").rpartition(":")
+    return f"{normalize_host(host)}:{port.lstrip('0') or '0'}" if colon else address
+
+
+def normalize_addresses(addresses: Iterable[str]) -> set[str]:
+    """Return the normal forms of these addresses."""
+    return set(map(normalize_address, addresses))
+
+
+def is_same_address(address: str, other_address: str) -> bool:
+    """Whether two addresses differ at most in spelling."""
+    return normalize_address(address) == normalize_address(other_address)
+
+
+def certificate_name(address: str) -> str:
+    """Return the name or IP address for which the certificate at `host:port` must be valid."""
+    return normalize_host(address.rpartition(":")[0]).strip("[]").partition("%")[0]
+
+
+def decode_zone(url_address: str) -> str:
+    """Return the `host:port` of a URL as sockets spell it. A URL has `%25` before the zone of an IPv6 address."""
+    return url_address.replace("%25", "%", 1) if url_address.startswith("[") else url_address
+
+
 def is_loopback(host: str) -> bool:
     """Whether `host` is reachable only from this machine."""
+    host = normalize_host(host)
     try:
         return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -48,17 +98,17 @@ def local_socket_path(data_dir: str | Path) -> Path:
 def split_listen_address(setting_name: str, address: str) -> tuple[str, int]:
     """Split `host:port`, where port 0 means any free port. Raises ConfigInvalid."""
     host, _, port = address.rpartition(":")
-    if port == "0" and (host in WILDCARD_HOSTS or is_address(f"{host}:1")):
-        return host, 0
+    if port == "0" and (normalize_host(host) in WILDCARD_HOSTS or is_address(f"{host}:1")):
+        return split_address(setting_name, f"{host}:1")[0], 0
     return split_address(setting_name, address)
 
 
 def split_address(setting_name: str, address: str) -> tuple[str, int]:
-    """Split `host:port`. Raises ConfigInvalid."""
+    """Split `host:port`. The host is in its normal form, except for a trailing dot. Raises ConfigInvalid."""
     host, colon, port = address.rpartition(":")
     is_malformed = (
         not host.isascii() or not _INVALID_HOST_CHARS.isdisjoint(host) or (":" in host and not host.startswith("["))
     )
     if not colon or not host or is_malformed or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
         raise ConfigInvalid(f"{setting_name} = {address!r}: expected host:port with a port from 1 to 65535")
-    return host, int(port)
+    return host.lower() if host.endswith(".") else normalize_host(host), int(port)

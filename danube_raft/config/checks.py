@@ -12,7 +12,13 @@ from itertools import combinations
 from pathlib import Path
 from typing import TypeAlias
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_address, split_listen_address
+from danube_raft.config.addresses import (
+    WILDCARD_HOSTS,
+    is_loopback,
+    is_same_address,
+    split_address,
+    split_listen_address,
+)
 from danube_raft.config.etcd_port import check_etcd_port
 from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.peer_urls import check_member_settings
@@ -114,7 +120,7 @@ def _check_seeds(seeds: tuple[str, ...]) -> None:
             split_address("seed_nodes", seed)[0] not in WILDCARD_HOSTS,
             f"seed_nodes = {seed!r} is a wildcard: specify the address that other nodes connect to",
         )
-        _require(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
+        _require(sum(is_same_address(seed, other) for other in seeds) == 1, f"seed_nodes lists {seed!r} more than once")
     _require(
         len(seeds) <= MAX_SEEDS,
         f"seed_nodes lists {len(seeds)} nodes: at most {MAX_SEEDS} can bootstrap a cluster",
@@ -203,4 +209,7 @@ def _check_addresses(config: Config) -> None:
     if config.etcd_listen:
         _check_etcd_certificates(config)
     for (name_a, address), (name_b, other_address) in combinations(listeners, 2):
-        _require(address != other_address or address.endswith(":0"), f"{name_a} and {name_b} are both {address}")
+        _require(
+            not is_same_address(address, other_address) or address.endswith(":0"),
+            f"{name_a} and {name_b} are both {address}",
+        )

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, is_loopback, split_listen_address
+from danube_raft.config.addresses import WILDCARD_HOSTS, decode_zone, is_loopback, split_listen_address
 from danube_raft.errors import ConfigInvalid
 
 LISTEN_SETTINGS = ("etcd_listen", "etcd_http_listen", "etcd_metrics_listen")
@@ -87,7 +87,7 @@ def _parse_url(setting_name: str, text: str, has_certificate: bool) -> EtcdUrl:
             raise error
         return EtcdUrl(text, scheme, path)
     try:
-        host, port = split_listen_address(setting_name, address)
+        host, port = split_listen_address(setting_name, decode_zone(address))
     except ConfigInvalid:
         raise error from None
     return EtcdUrl(text, scheme, f"{_BIND_HOST_BY_URL_HOST.get(host, host)}:{port}")

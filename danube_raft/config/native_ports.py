@@ -6,14 +6,14 @@ because nothing connects to it. Consensus keeps such a node from gaining peers (
 
 from __future__ import annotations
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, split_address, split_listen_address
+from danube_raft.config.addresses import WILDCARD_HOSTS, is_same_address, split_address, split_listen_address
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 
 
 def has_other_seeds(config: Config) -> bool:
     """Whether `seed_nodes` names any node except this one."""
-    return any(seed != config.raft_address for seed in config.seed_nodes)
+    return any(not is_same_address(seed, config.raft_address) for seed in config.seed_nodes)
 
 
 def check_native_ports(config: Config) -> list[tuple[str, str]]:

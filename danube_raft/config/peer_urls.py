@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.config.addresses import split_listen_address
+from danube_raft.config.addresses import decode_zone, normalize_address, normalize_addresses, split_listen_address
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
@@ -13,12 +13,14 @@ from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES, Configuration, EtcdMem
 
 def peer_url_address(url: str) -> str:
     """Return the `host:port` of a peer URL in lower case; empty unless it is `http[s]://host:port`."""
-    scheme, _, address = url.lower().partition("://")
+    scheme, _, address = url.partition("://")
+    host, percent_sign, zone_and_port = decode_zone(address).partition("%")
+    address = host.lower() + percent_sign + zone_and_port
     try:
         split_listen_address("", address)
     except ConfigInvalid:
         return ""
-    return address if scheme in ("http", "https") else ""
+    return address if scheme.lower() in ("http", "https") else ""
 
 
 def peer_url_addresses(urls: Iterable[str]) -> set[str]:
@@ -26,11 +28,19 @@ def peer_url_addresses(urls: Iterable[str]) -> set[str]:
     return set(map(peer_url_address, urls)) - {""}
 
 
+def first_peer_address(urls: Iterable[str]) -> str:
+    """Return the Raft address of a member with these peer URLs; empty if none of them uses TCP."""
+    return next(filter(None, map(peer_url_address, urls)), "")
+
+
+def has_peer_url(urls: Iterable[str], raft_address: str) -> bool:
+    """Whether one of these peer URLs names the address, in any spelling."""
+    return normalize_address(raft_address) in normalize_addresses(peer_url_addresses(urls))
+
+
 def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMember | None:
     """Return the reservation that has a peer URL with this address, or None."""
-    return next(
-        (row for row in configuration.reservations if raft_address.lower() in peer_url_addresses(row.peer_urls)), None
-    )
+    return next((row for row in configuration.reservations if has_peer_url(row.peer_urls, raft_address)), None)
 
 
 def configured_etcd_member(config: Config, node_id: int) -> EtcdMember:

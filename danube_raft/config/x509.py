@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+from danube_raft.config.addresses import normalize_host
+
 _INTEGER_TAG, _SEQUENCE_TAG, _TIME_TAGS = 0x02, 0x30, (0x17, 0x18)
 _PEM_CRL_PATTERN = re.compile(rb"-----BEGIN X509 CRL-----(.*?)-----END X509 CRL-----", re.DOTALL)
 _PEM_CERTIFICATE_PATTERN = re.compile(
@@ -175,16 +177,15 @@ def _parse_revocation_list(der: bytes) -> list[int]:
 def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Return the IP address that `host` spells, or None if it is a name."""
     try:
-        ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
+        return ipaddress.ip_address(normalize_host(host).strip("[]").partition("%")[0])
     except ValueError:
         return None
-    return getattr(ip, "ipv4_mapped", None) or ip
 
 
 def is_valid_for_host(names: list[str], ips: list[str], host: str) -> bool:
     """Match a host as RFC 6125 specifies: a wildcard stands for one label."""
     if ip := parse_ip(host):
         return ip in map(parse_ip, ips)
-    host = host.lower().removesuffix(".")
+    host = normalize_host(host)
     label, _, domain = host.partition(".")
     return any(name.lower() == host or bool(label and domain and name.lower() == f"*.{domain}") for name in names)

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple, TypeVar
 
 from danube_raft.errors import Corrupt, DataDirInUse
 from danube_raft.etcd_file import buckets, protobuf, wal
@@ -51,6 +52,8 @@ from danube_raft.wire import codec
 DATABASE_NAME: Final = "db"
 FIRST_TERM: Final = 1
 """The term of the entries that a bootstrap or a restore generates. Every leader has a higher term."""
+
+_Result = TypeVar("_Result")
 
 
 class EtcdLogPosition(NamedTuple):
@@ -158,19 +161,46 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None, *, is_live
     """
     wal_dir, snap_dir = wal_dir or member_dir / "wal", member_dir / "snap"
     with _open_database(snap_dir / DATABASE_NAME, is_live):
-        segments = wal.list_segments(wal_dir)
-        if not segments:
-            raise Corrupt(f"{wal_dir} has no WAL; if etcd ran with --wal-dir, move that directory there")
-        # Like etcd, fall back to an older snapshot. That is safe, because a gap in the log raises Corrupt.
-        first_error = None
-        for path in (*list_raft_snapshots(snap_dir), None):
-            try:
-                snapshot = EtcdRaftSnapshot() if path is None else read_raft_snapshot(path)
-                if report := _inspect_from_snapshot(snap_dir, segments, snapshot, is_live):
-                    return report
-            except Corrupt as error:
-                first_error = first_error or error
-        raise first_error or Corrupt("the WAL matches none of the Raft snapshots")
+        return _replay_from_newest_snapshot(
+            snap_dir, wal_dir, partial(_inspect_from_snapshot, snap_dir, is_live=is_live)
+        )
+
+
+def read_members(member_dir: Path) -> tuple[int, tuple[StoredMember, ...]]:
+    """Return the member's own ID and the members after all committed changes. etcd may be running.
+
+    Raises Corrupt, ConfigInvalid or OSError.
+    """
+    return _replay_from_newest_snapshot(member_dir / "snap", member_dir / "wal", _read_members_from_snapshot)
+
+
+def _read_members_from_snapshot(
+    segments: list[wal.WalSegment], snapshot: EtcdRaftSnapshot
+) -> tuple[int, tuple[StoredMember, ...]] | None:
+    log = RaftLogReader(segments, snapshot, is_live=True)
+    membership = EtcdMembership(snapshot.members, snapshot.removed_ids)
+    for entry in log.committed_entries():
+        if isinstance(entry.effect, EtcdConfChange):
+            membership.apply_change(entry.effect)
+    return (log.member_id, tuple(membership.members.values())) if log.is_snapshot_in_effect else None
+
+
+def _replay_from_newest_snapshot(
+    snap_dir: Path, wal_dir: Path, replay: Callable[[list[wal.WalSegment], EtcdRaftSnapshot], _Result | None]
+) -> _Result:
+    """`replay` returns None if the WAL has not adopted the snapshot."""
+    segments = wal.list_segments(wal_dir)
+    if not segments:
+        raise Corrupt(f"{wal_dir} has no WAL; if etcd ran with --wal-dir, move that directory there")
+    # Like etcd, fall back to an older snapshot. That is safe, because a gap in the log raises Corrupt.
+    first_error = None
+    for path in (*list_raft_snapshots(snap_dir), None):
+        try:
+            if result := replay(segments, EtcdRaftSnapshot() if path is None else read_raft_snapshot(path)):
+                return result
+        except Corrupt as error:
+            first_error = first_error or error
+    raise first_error or Corrupt("the WAL matches none of the Raft snapshots")
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.config import Config, x509
+from danube_raft.config.addresses import certificate_name
 from danube_raft.config.certificate_faults import (
     SMALL_CA_KEY_REMEDY,
     UNKNOWN_ISSUER_CODES,
@@ -26,7 +27,6 @@ from danube_raft.config.certificates import describe_client_rejection, read_revo
 from danube_raft.config.peer_certificates import build_peer_context, own_certificate_prefix
 from danube_raft.config.tls_context import create_lenient_client, present_chain
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection
 
 MAX_HANDSHAKE_ROUND_TRIPS = 4
@@ -106,7 +106,7 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         yield f": {_describe_handshake_error(error)}", True
         return
     session = client if is_listener else server
-    if is_listener and (mismatch := describe_host_mismatch(session, parse_host(config.raft_address))):
+    if is_listener and (mismatch := describe_host_mismatch(session, certificate_name(config.raft_address))):
         yield f", {mismatch}", True
     if rejection := describe_rejection(config, session):
         yield f", {rejection}", False

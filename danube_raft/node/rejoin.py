@@ -19,6 +19,7 @@ import time
 from contextlib import closing, suppress
 
 from danube_raft.config import Config
+from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.errors import Corrupt
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.files import is_directory
@@ -49,7 +50,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
     has_other_members = bool(current_and_former_node_ids) and any(
         member.node_id not in current_and_former_node_ids for member in configuration.members
     )
-    if not has_other_members and not set(config.seed_nodes) - {config.raft_address}:
+    if not has_other_members and not has_other_seeds(config):
         raise Corrupt(
             f"{data_loss_reason}. No other node is known from which to catch up, "
             "so nothing was changed. If the cluster "

@@ -143,8 +143,10 @@ class LockedDir:
         )
 
     def _read_json(self, name: str) -> dict[str, Any] | None:
-        """Read the fields of a small file; None if the file does not exist. Raises Corrupt."""
-        assert self._lock_fd is not None, "the data directory is not locked"
+        """Read the fields of a small file; None if the file does not exist. Raises Corrupt.
+
+        This needs no lock, because the files are replaced atomically.
+        """
         with self._convert_errors(f"read {name}"):
             try:
                 with (self.path / name).open("rb") as file:

@@ -145,6 +145,11 @@ class Configuration(NamedTuple):
         """The row of the member with this node ID, or None."""
         return next((row for row in self.etcd_members if row.node_id == node_id != 0), None)
 
+    def peer_urls(self, node_id: int) -> tuple[str, ...]:
+        """The peer URLs in the row of the member with this node ID; empty if it has no row."""
+        row = self.etcd_member(node_id)
+        return () if row is None else row.peer_urls
+
     @property
     def reservations(self) -> tuple[EtcdMember, ...]:
         """The rows whose nodes have yet to join."""

@@ -68,3 +68,5 @@ ETCD_QUOTA: Final = 5
 """The quota counts no more than etcd's database needs (`kv/state.py`), and may exceed `LEVEL_4_MAX_QUOTA_BYTES`."""
 LARGE_REQUESTS: Final = 5
 """Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""
+MOVES_WITHOUT_RESTART: Final = 5
+"""A running member may move to its updated peer URL. Earlier releases take it for a copy of its data directory."""

@@ -239,7 +239,7 @@ def test_own_file_may_be_a_pipe(monkeypatch):
 def test_token_notice_mentions_random_id_only_for_new_member(tmp_path):
     assert "random ID" in translate("--initial-cluster-token t")[1]
     plant_etcd_data(tmp_path / "default.etcd")
-    assert translate("--initial-cluster-token t")[1].endswith("because the member keeps its cluster ID")
+    assert "because the member keeps its cluster ID\n" in translate("--initial-cluster-token t")[1]
 
 
 def test_peer_cert_auth_notice_states_whether_peers_are_checked(pki):

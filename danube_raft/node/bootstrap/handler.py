@@ -30,7 +30,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.config import MAX_SEEDS, Config, are_member_addresses
+from danube_raft.config import MAX_SEEDS, Config, are_member_addresses, is_same_address
 from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
 from danube_raft.kv import limits
 from danube_raft.node.boot import requested_bootstrap_record
@@ -328,7 +328,9 @@ class Bootstrap(Handler):
         if not newest_info.configuration_index:
             return [f"waiting for {newest_info.raft_addr} (node {newest_info.node_id}) to elect a leader"]
         configuration = unpack_configuration(newest_info.configuration)
-        has_member_address = any(member.raft_addr == self._own_member.raft_addr for member in configuration.members)
+        has_member_address = any(
+            is_same_address(member.raft_addr, self._own_member.raft_addr) for member in configuration.members
+        )
         reservation = find_reservation(configuration, self._own_member.raft_addr)
         if not (self._should_join or has_member_address or reservation):
             connection_option = (

@@ -5,7 +5,7 @@
 - Only the reply to the request in flight is accepted. Every reply accepted after `cancel_requests` was therefore sent
   after that call.
 - A seed is this node itself if it has this node's advertised address, or replies with this node's ID.
-- Seed lists are compared as sets of strings, so every node must have the same list, spelled the same way.
+- Seed lists are compared as sets of normalized addresses, so every node must have the same list.
 
 `handler.py` decides what to do; the sockets are in `transport/peers.py`.
 """
@@ -14,7 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from danube_raft.config import WILDCARD_HOSTS, are_member_addresses
+from danube_raft.config import (
+    WILDCARD_HOSTS,
+    are_member_addresses,
+    is_same_address,
+    normalize_address,
+    normalize_addresses,
+)
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
 from danube_raft.wire import features
@@ -72,7 +78,7 @@ class Seeds:
         self.addresses = addresses
         self._cluster_key_hint = ", with the same cluster key as this node" if has_cluster_key else ""
         self._own_member = own_member
-        self._seeds = [Seed(address, address == own_member.raft_addr) for address in addresses]
+        self._seeds = [Seed(address, is_same_address(address, own_member.raft_addr)) for address in addresses]
         self._seeds_by_edge = {seed.edge: seed for seed in self._seeds}
 
     @property
@@ -113,7 +119,9 @@ class Seeds:
     def find_reply_from(self, address: str) -> NodeInfo | None:
         """The last reply of the seed that has, or advertises, this address."""
         for seed in self.others:
-            if seed.info is not None and address in (seed.address, seed.info.raft_addr):
+            if seed.info is not None and normalize_address(address) in normalize_addresses(
+                (seed.address, seed.info.raft_addr)
+            ):
                 return seed.info
         return None
 
@@ -162,7 +170,7 @@ class Seeds:
             f"{seed.address} (node {info.node_id}) has the seed nodes {_join_with_commas(info.seed_nodes)}, "
             f"but this node has {_join_with_commas(self.addresses)}: waiting for all nodes to have the same list"
             for seed, info in recent_replies
-            if set(info.seed_nodes) != set(self.addresses)
+            if normalize_addresses(info.seed_nodes) != normalize_addresses(self.addresses)
         ]
         reasons += [
             f"{seed.address} (node {info.node_id}) advertises {info.raft_addr!r} and {info.client_addr!r}: waiting for "
@@ -199,8 +207,8 @@ class Seeds:
         ]
         node_ids_by_address: dict[tuple[str, str], list[str]] = {}
         for member in self.members():
-            node_ids_by_address.setdefault(("raft_advertise", member.raft_addr), []).append(str(member.node_id))
-            node_ids_by_address.setdefault(("client_advertise", member.client_addr), []).append(str(member.node_id))
+            for setting, address in (("raft_advertise", member.raft_addr), ("client_advertise", member.client_addr)):
+                node_ids_by_address.setdefault((setting, normalize_address(address)), []).append(str(member.node_id))
         reasons += [
             f"nodes {_join_with_and(node_ids)} all advertise {address}: waiting for each to have its own {setting}"
             for (setting, address), node_ids in node_ids_by_address.items()

@@ -5,6 +5,8 @@
 - A node that is not yet a member, or whose address, name or URLs have changed, sends Join to all known members until
   the configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over
   its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
+- Under etcd's rules, the stored peer URLs determine a member's address. After `etcdctl member update`, the node probes
+  its new URL and moves once it receives its own reply, so an update that precedes the new listener interrupts nothing.
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
 - A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
   leaves time for the response to a MemberRemove that it has served itself, as etcd does.
@@ -20,8 +22,14 @@ from __future__ import annotations
 
 import logging
 
-from danube_raft.config import NEVER, is_address
-from danube_raft.config.peer_urls import configured_etcd_member, find_reservation, peer_url_addresses
+from danube_raft.config import NEVER, is_address, is_same_address, normalize_address, normalize_addresses
+from danube_raft.config.peer_urls import (
+    configured_etcd_member,
+    find_reservation,
+    first_peer_address,
+    has_peer_url,
+    peer_url_addresses,
+)
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
@@ -32,7 +40,7 @@ from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.raft.core import Core
-from danube_raft.wire import peer
+from danube_raft.wire import features, peer
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
@@ -96,7 +104,9 @@ class Discovery(Collaborator):
             and _has_joined_by_reservation(boot.bootstrap_record, self._identity.node_id),
         )
         self._has_reported_missing_reservation = False
-        self._is_connectable = is_address(self._config.raft_address)
+        self._is_connectable = is_address(self._address)
+        self._has_sent_join = False
+        self._follows_peer_urls = self._config.etcd_access_rules and has_peer_url(own_row.peer_urls, self._address)
         self._next_probe_at = self._next_join_due_at = 0
         self._exit_at = NEVER
         self._key_recipients: set[str] | None = None
@@ -113,6 +123,37 @@ class Discovery(Collaborator):
                     f"this node belongs to cluster {self._identity.cluster_id}"
                 )
         return ""
+
+    @property
+    def _address(self) -> str:
+        return self._join_message.raft_addr
+
+    def _updated_address(self, core: Core) -> str:
+        """Return the address to which `etcdctl member update` has assigned this node; empty if it need not move."""
+        may_move = not self._has_sent_join or self._state.feature_level >= features.MOVES_WITHOUT_RESTART
+        if not (self._follows_peer_urls and may_move):
+            return ""
+        peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
+        address = first_peer_address(peer_urls)
+        return address if is_address(address) and not has_peer_url(peer_urls, self._address) else ""
+
+    def _latest_configuration(self, core: Core) -> Configuration:
+        """Return the last configuration in the log, committed or not, unless another node has reported a later one."""
+        index, remote_configuration = self._nodes.remote_configuration
+        is_remote_later = index > core.committed_configuration[0] and core.configuration_at(index) == core.configuration
+        return remote_configuration if is_remote_later else core.configuration
+
+    def _move_to(self, core: Core, address: str, now: int) -> None:
+        log.info("this node advertises %s instead of %s, because its peer URLs were updated", address, self._address)
+        peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
+        self._join_message = self._join_message._replace(raft_addr=address, peer_urls=peer_urls)
+        self._next_join_due_at = now
+
+    def _restore_moved_address(self, core: Core, now: int) -> None:
+        """The supervisor restarts this process with the address from before a move, which must not undo the move."""
+        own_member = self._latest_configuration(core).member(self._identity.node_id)
+        if own_member and own_member.raft_addr != self._address and self._updated_address(core):
+            self._move_to(core, own_member.raft_addr, now)
 
     @property
     def _has_peers(self) -> bool:
@@ -141,6 +182,7 @@ class Discovery(Collaborator):
         if core.role != "leader" and self._is_about_to_exit(core, now):
             self._next_probe_at = self._next_join_due_at = NEVER
             return []
+        self._restore_moved_address(core, now)
         self._send_probes(core, now)
         if self._config.has_key_delivery:
             self._report_key_recipients(core, now)
@@ -149,16 +191,16 @@ class Discovery(Collaborator):
         configuration = newest_configuration if newest_configuration.members else self._nodes.configuration
         own_member = configuration.member(self._identity.node_id)
         own_addresses = (self._join_message.raft_addr, self._join_message.client_addr)
-        if (
-            own_member is not None
-            and (own_member.raft_addr, own_member.client_addr) == own_addresses
-            and not self._should_publish(configuration, own_member)
-        ):
+        is_listed = own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses
+        if own_member is not None and is_listed and not self._should_publish(configuration, own_member):
             self._next_join_due_at = NEVER
             return []
         if now < self._next_join_due_at < NEVER:
             return []
         self._next_join_due_at = now + JOIN_INTERVAL_MS
+        if is_listed and self._follows_peer_urls and not core.leader_id:
+            return []  # the address may have been updated while this node was offline
+        self._has_sent_join = True
         join_messages = [(node_id, self._join_message) for node_id in self._nodes.addresses]
         if core.role == "leader":
             # The others must know its address to confirm the entry that changes it.
@@ -186,7 +228,7 @@ class Discovery(Collaborator):
         own_member = configuration.member(node_id)
         # A node that has yet to join is going to take the member ID that is listed with its address.
         own_rows = [row for row in members if row["node_id"] == node_id] or [
-            row for row in members if self._config.raft_address.lower() in peer_url_addresses(row["peer_urls"])
+            row for row in members if has_peer_url(row["peer_urls"], self._address)
         ]
         return {
             "etcd_members": members,
@@ -198,13 +240,17 @@ class Discovery(Collaborator):
 
     def _send_probes(self, core: Core, now: int) -> None:
         known_addresses = set(self._nodes.addresses.values())
-        target_addresses = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
+        normalized_addresses = normalize_addresses(known_addresses)
+        target_addresses = {
+            seed for seed in self._config.seed_nodes if normalize_address(seed) not in normalized_addresses
+        }
+        target_addresses |= self._nodes.addresses_to_recheck | {self._updated_address(core)} - {""}
         # The only member has no node to find, and an unrelated node may have taken its previous port.
         if not core.leader_id and (known_addresses or self._has_peers):
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             target_addresses |= known_addresses | {member.raft_addr for member in members}
-        target_addresses.discard(self._config.raft_address)
+        target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
         interval_ms = (
             SEED_PROBE_INTERVAL_MS if core.leader_id and not self._nodes.addresses_to_recheck else PROBE_INTERVAL_MS
@@ -236,6 +282,8 @@ class Discovery(Collaborator):
             self._on_node_info(core, address, reply.message, now)
 
     def _on_node_info(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
+        if info.node_id == self._identity.node_id and address == self._updated_address(core):
+            self._move_to(core, address, now)
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._identity.cluster_id:
@@ -264,9 +312,9 @@ class Discovery(Collaborator):
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
     def _warn_if_reservation_is_missing(self, core: Core) -> None:
-        configuration, address = self._newest_configuration(core), self._config.raft_address
+        configuration, address = self._newest_configuration(core), self._address
         last_change = next(
-            (change for change in reversed(configuration.history) if change.raft_addr == address.lower()), None
+            (change for change in reversed(configuration.history) if is_same_address(change.raft_addr, address)), None
         )
         is_missing = (
             self._join_message.needs_reservation
@@ -281,7 +329,9 @@ class Discovery(Collaborator):
     def _was_address_removed(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
         membership_actions = [
-            change.action for change in self._newest_configuration(core).history if change.raft_addr == address
+            change.action
+            for change in self._newest_configuration(core).history
+            if is_same_address(change.raft_addr, address)
         ]
         return membership_actions[-1:] == ["removed"]
 
@@ -304,7 +354,7 @@ class Discovery(Collaborator):
         return peer.NodeInfo(
             self._identity.node_id,
             self._identity.cluster_id,
-            self._config.raft_address,
+            self._address,
             self._config.client_address,
             self._config.seed_nodes,
             core is not None and core.last_index > 0,
@@ -352,7 +402,8 @@ class Discovery(Collaborator):
         if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
         replacement_member = next(
-            (member for member in newest_configuration.members if member.raft_addr == self._config.raft_address), None
+            (member for member in newest_configuration.members if is_same_address(member.raft_addr, self._address)),
+            None,
         )
         if replacement_member is not None:
             raise RaftStateLost(

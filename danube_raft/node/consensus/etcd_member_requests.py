@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from danube_raft.config import Config, is_address
+from danube_raft.config import Config, is_address, normalize_addresses
 from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
 from danube_raft.errors import InvalidArgument, MemberExists, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus import etcd_members
@@ -159,5 +159,7 @@ def _check_peer_urls(core: Core, row: EtcdMember) -> None:
     addresses = [peer_url_address(url) for url in row.peer_urls]
     if not (row.member_id and addresses and all(map(is_address, addresses)) and row.is_within_size_limit):
         raise InvalidArgument(cluster_operations.INVALID_MEMBER_URLS)
-    if used_addresses := etcd_members.used_addresses(core.configuration, row.member_id) & set(addresses):
+    if used_addresses := etcd_members.used_addresses(core.configuration, row.member_id) & normalize_addresses(
+        addresses
+    ):
         raise MemberExists(f"another member has the address {min(used_addresses)}")

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from danube_raft.config.peer_urls import find_reservation, peer_url_addresses
+from danube_raft.config import normalize_address, normalize_addresses
+from danube_raft.config.peer_urls import find_reservation, has_peer_url, peer_url_addresses
 from danube_raft.wire import features
 from danube_raft.wire.entry import LEARNER, LEAVING, Configuration, EtcdMember, Member
 from danube_raft.wire.peer import Join
@@ -65,10 +66,10 @@ def _build_status(row: EtcdMember, is_learner: bool) -> EtcdMemberStatus:
 
 
 def used_addresses(configuration: Configuration, except_member_id: int) -> set[str]:
-    """Return the Raft addresses that the other members and reservations have or list."""
+    """Return the normalized Raft addresses that the other members and reservations have or list."""
     other_rows = [row for row in configuration.etcd_members if row.member_id != except_member_id]
-    return peer_url_addresses(url for row in other_rows for url in row.peer_urls) | {
-        member.raft_addr.lower()
+    return normalize_addresses(peer_url_addresses(url for row in other_rows for url in row.peer_urls)) | {
+        normalize_address(member.raft_addr)
         for member in configuration.members
         if member_row(configuration, member.node_id).member_id != except_member_id
     }
@@ -104,6 +105,6 @@ def rows_after_join(configuration: Configuration, node_id: int, join: Join, repl
 
 
 def _apply_attributes(row: EtcdMember, join: Join, *, has_moved: bool) -> EtcdMember:
-    are_peer_urls_obsolete = has_moved and join.raft_addr.lower() not in peer_url_addresses(row.peer_urls)
+    are_peer_urls_obsolete = has_moved and not has_peer_url(row.peer_urls, join.raft_addr)
     peer_urls = join.peer_urls if are_peer_urls_obsolete or not row.peer_urls else row.peer_urls
     return row._replace(name=join.name or row.name, peer_urls=peer_urls, client_urls=join.client_urls)

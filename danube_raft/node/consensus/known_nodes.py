@@ -19,7 +19,8 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from danube_raft.config import NEVER
+from danube_raft.config import NEVER, is_same_address, normalize_address
+from danube_raft.config.peer_urls import has_peer_url
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
 from danube_raft.raft.core import Core
@@ -71,7 +72,7 @@ class KnownNodes(Collaborator):
         self._ids_with_unconfirmed_address: set[int] = set()
         """The members in `_changed_addresses` that have not confirmed the new address themselves."""
         self._node_id_by_address: dict[str, int] = {}
-        """By address: the ID of the node that responded there."""
+        """By normalized address: the ID of the node that responded there."""
         self._joining_members: dict[int, Member] = {}
         self._former_members: dict[int, tuple[str, int]] = {}
         """Address of each node that was known until recently, and when its link closes."""
@@ -102,9 +103,9 @@ class KnownNodes(Collaborator):
         With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
         could declare itself a member.
         """
-        if self._joining_node_public_keys is not None and address not in [
-            member.raft_addr for member in self.configuration.members
-        ]:
+        if self._joining_node_public_keys is not None and not any(
+            is_same_address(address, member.raft_addr) for member in self.configuration.members
+        ):
             return
         if index > self.remote_configuration.entry_index:
             self.remote_configuration = RemoteConfiguration(index, configuration)
@@ -118,7 +119,9 @@ class KnownNodes(Collaborator):
         confirms the address with Join.
         """
         if self._joining_node_public_keys is not None:
-            is_at_configured_address = self._node_id_by_address.get(self._configured_address(node_id)) == node_id
+            is_at_configured_address = (
+                self._node_id_by_address.get(normalize_address(self._configured_address(node_id))) == node_id
+            )
             if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
                 return
             self._ids_with_unconfirmed_address.add(node_id)
@@ -129,10 +132,14 @@ class KnownNodes(Collaborator):
 
         Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
         belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
+        The exception is a running member that moves to the address that `etcdctl member update` has given it.
         """
         self._ids_with_unconfirmed_address.discard(node_id)
         latest_epoch, known_address = self._reported_addresses.get(node_id, (0, ""))
-        if boot_epoch > latest_epoch:
+        peer_urls = self.configuration.peer_urls(node_id)
+        is_updated = has_peer_url(peer_urls, address) and not has_peer_url(peer_urls, known_address)
+        if boot_epoch > latest_epoch or (boot_epoch == latest_epoch and is_updated):
+            known_address = address
             self._reported_addresses[node_id] = (boot_epoch, address)
             self._duplicate_addresses.pop(node_id, None)
         is_cloned_node = (
@@ -156,8 +163,8 @@ class KnownNodes(Collaborator):
 
     def record_probe_responder(self, node_id: int, address: str) -> None:
         """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
-        self._node_id_by_address[address] = node_id
-        if address == self._configured_address(node_id):
+        self._node_id_by_address[normalize_address(address)] = node_id
+        if is_same_address(address, self._configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
 
     def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
@@ -329,7 +336,7 @@ class KnownNodes(Collaborator):
         addresses = [
             member.raft_addr
             for member in self.configuration.members
-            if self._node_id_by_address.get(member.raft_addr, member.node_id) != member.node_id
+            if self._node_id_by_address.get(normalize_address(member.raft_addr), member.node_id) != member.node_id
         ]
         if not addresses:
             return ""

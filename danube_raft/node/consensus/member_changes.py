@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from danube_raft.config import NEVER, are_member_addresses, is_address
+from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus import etcd_members
@@ -82,11 +82,12 @@ class JoiningNode:
 
     def replaced_members(self, core: Core) -> list[Member]:
         """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
-        own_addresses = {self.member.raft_addr, self.member.client_addr} - {""}
+        own_addresses = normalize_addresses((self.member.raft_addr, self.member.client_addr)) - {""}
         return [
             member
             for member in core.configuration.members
-            if member.node_id in self.replaced_node_ids or own_addresses & {member.raft_addr, member.client_addr}
+            if member.node_id in self.replaced_node_ids
+            or own_addresses & normalize_addresses((member.raft_addr, member.client_addr))
         ]
 
 
@@ -168,7 +169,7 @@ class MemberChanges(Collaborator):
         return (
             not (self._has_cluster_key or join.needs_reservation)
             or node_id in self.invited_addresses
-            or join.raft_addr in [member.raft_addr for member in core.configuration.members]
+            or any(is_same_address(join.raft_addr, member.raft_addr) for member in core.configuration.members)
             or find_reservation(core.configuration, join.raft_addr) is not None
         )
 

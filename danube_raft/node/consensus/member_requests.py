@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from danube_raft.config import is_address
+from danube_raft.config import is_address, is_same_address, normalize_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import (
     DanubeRaftError,
@@ -140,7 +140,8 @@ class MemberRequests(Collaborator):
                 (
                     change
                     for change in reversed(core.configuration.history)
-                    if change.action == "removed" and node in (change.raft_addr, str(change.node_id))
+                    if change.action == "removed"
+                    and normalize_address(node) in (normalize_address(change.raft_addr), str(change.node_id))
                 ),
                 None,
             )
@@ -241,7 +242,7 @@ class MemberRequests(Collaborator):
     def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
         for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
-            if invited_address == address and not was_removed(node_id, core.configuration):
+            if is_same_address(invited_address, address) and not was_removed(node_id, core.configuration):
                 return build_progress(node_id, address, WAITING_FOR_JOIN_MESSAGE)
         return build_progress(
             0,
@@ -262,7 +263,7 @@ class MemberRequests(Collaborator):
         now: int,
     ) -> MemberChangeProgress:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
-        if address == member.client_addr != member.raft_addr:
+        if is_same_address(address, member.client_addr) and member.client_addr != member.raft_addr:
             raise InvalidArgument(
                 f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
                 "which is already a member"
@@ -297,8 +298,11 @@ class MemberRequests(Collaborator):
             new_node.raft_addr: new_node.seed_nodes,
         }
         seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
+        if self._state.config.etcd_access_rules:
+            # Its seeds are the stored members, which do not show what it would do with an empty disk.
+            seeds.pop(self._state.config.raft_address)
         for address, seed_addresses in seeds.items():
-            if not set(seed_addresses) - {address}:
+            if all(is_same_address(seed, address) for seed in seed_addresses):
                 raise Rejected(
                     f"{address} was started without seed nodes: if it lost its disk, "
                     "it would bootstrap a separate cluster. Restart it with --seed-nodes and the addresses of all "
@@ -322,4 +326,6 @@ _PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "
 
 
 def _has_id_or_address(member: Member, text: str) -> bool:
-    return text != "" and text in (member.raft_addr, member.client_addr, str(member.node_id))
+    return text != "" and normalize_address(text) in normalize_addresses(
+        (member.raft_addr, member.client_addr, str(member.node_id))
+    )

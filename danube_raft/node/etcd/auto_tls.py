@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from danube_raft.config import Config
+from danube_raft.config.addresses import certificate_name
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import is_ip_address
 from danube_raft.storage.files import DISK
@@ -50,8 +51,7 @@ def _generate(config: Config) -> bytes:
         if not url.is_unix and not url.is_wildcard
     ]
     host_names = dict.fromkeys(
-        f"{'IP' if is_ip_address(address) else 'DNS'}:{address.rpartition(':')[0].strip('[]').partition('%')[0]}"
-        for address in addresses
+        f"{'IP' if is_ip_address(address) else 'DNS'}:{certificate_name(address)}" for address in addresses
     )
     command = (
         *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "-"),

@@ -14,7 +14,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from danube_raft.config.peer_urls import peer_url_address, peer_url_addresses
+from danube_raft.config.peer_urls import has_peer_url, peer_url_address, peer_url_addresses
 from danube_raft.errors import MemberExists, MemberNotFound, MembersChanging, NoLeader, Uncertain
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
@@ -260,7 +260,7 @@ def add_member(timeout_ms: int, request: Any) -> Procedure:
     change = ChangeEtcdMembersOp(action="add", member_id=member_id, peer_urls=peer_urls, learner=request.isLearner)
     response = yield from _MemberChange(change, timeout_ms).run(messages.MemberAddResponse())
     for member in response.members:
-        if peer_url_addresses(member.peerURLs) & peer_url_addresses(peer_urls):
+        if any(has_peer_url(member.peerURLs, address) for address in peer_url_addresses(peer_urls)):
             response.member.CopyFrom(member)
     return response
 

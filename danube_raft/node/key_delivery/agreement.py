@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable
 from typing import TypeAlias
 
+from danube_raft.config import is_same_address, normalize_address, normalize_addresses
 from danube_raft.wire.credentials import KEY_BYTES, ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
 
@@ -59,22 +60,26 @@ class KeyAgreement:
         own_greeting = self.greeting
         tickets: dict[str, bytes] = {}
         addresses_by_obstacle: dict[str, list[str]] = {}
+        lowest_address = own_greeting.addresses[0]
         for address in own_greeting.addresses:
-            greeting = own_greeting if address == self._own_address else (yield address, None)
+            greeting = own_greeting if is_same_address(address, self._own_address) else (yield address, None)
             if not isinstance(greeting, KeyWanted):
                 addresses_by_obstacle.setdefault(str(greeting), []).append(address)
             elif obstacle := self._describe_disagreement(greeting):
                 addresses_by_obstacle.setdefault(obstacle, []).append(address)
             else:
                 tickets[address] = greeting.ticket
+                # The spelling affects the order, and each node may have its own.
+                lowest_address = min((lowest_address, *greeting.addresses))
         obstacles = [f"{', '.join(addresses)}: {obstacle}" for obstacle, addresses in addresses_by_obstacle.items()]
         if not own_greeting.may_generate:
             return "; ".join(["this node joins an existing cluster, which must have added its address", *obstacles])
         if obstacles:
             return "; ".join(obstacles)
         # The list may contain this node under another name than the advertised one, so the ticket identifies it.
-        if tickets[own_greeting.addresses[0]] != own_greeting.ticket:
-            return f"{own_greeting.addresses[0]} has the lowest address and generates the key"
+        own_addresses = normalize_addresses(address for address in tickets if tickets[address] == own_greeting.ticket)
+        if normalize_address(lowest_address) not in own_addresses:
+            return f"{lowest_address} has the lowest address and generates the key"
         for ticket, address in {ticket: address for address, ticket in tickets.items()}.items():
             if ticket != own_greeting.ticket and (yield address, ConfirmNoKey(ticket)) != TicketReply(True):
                 return f"{address} has not confirmed that it has no key"
@@ -91,6 +96,6 @@ class KeyAgreement:
             return ""
         if not greeting.may_generate:
             return "it waits for the key of an existing cluster"
-        if greeting.addresses != self.greeting.addresses:
+        if normalize_addresses(greeting.addresses) != normalize_addresses(self.greeting.addresses):
             return f"it lists the nodes {','.join(greeting.addresses)}, not {','.join(self.greeting.addresses)}"
         return ""

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from danube_raft.config import Config
+from danube_raft.config.addresses import certificate_name
 from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
 from danube_raft.config.x509 import (
     allows_client_authentication,
@@ -33,7 +34,7 @@ from danube_raft.config.x509 import (
     read_common_name,
 )
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import parse_host
+from danube_raft.net import parse_host, resolvable_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
@@ -97,7 +98,8 @@ class PeerChannel:
 def connect(address: str) -> socket.socket:
     """Open a TCP connection to a Raft address. Raises NotListening."""
     try:
-        connection = socket.create_connection((parse_host(address), int(address.rpartition(":")[2])), CONNECT_TIMEOUT_S)
+        host, port = parse_host(address), int(address.rpartition(":")[2])
+        connection = socket.create_connection((resolvable_host(host), port), CONNECT_TIMEOUT_S)
     except (OSError, ValueError) as error:
         raise NotListening(f"cannot connect ({getattr(error, 'strerror', None) or error})") from None
     connection.settimeout(IO_TIMEOUT_S)
@@ -108,7 +110,7 @@ def connect(address: str) -> socket.socket:
 def dial(config: Config, address: str) -> Iterator[PeerChannel]:
     """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors(), connect(address) as tcp_connection:
-        host, listener_ip = parse_host(address), tcp_connection.getpeername()[0]
+        host, listener_ip = certificate_name(address), tcp_connection.getpeername()[0]
         connection = outer = TlsStream(
             tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S
         )

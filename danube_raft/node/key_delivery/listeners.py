@@ -11,10 +11,10 @@ from contextlib import suppress
 from enum import Enum
 
 from danube_raft.config import Config
+from danube_raft.config.addresses import certificate_name
 from danube_raft.config.peer_certificates import own_certificate_prefix
 from danube_raft.config.tls_context import TlsContext
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire.key_delivery import PROBE_ALPN_PROTOCOL
@@ -69,7 +69,7 @@ def _fetch(address: str, request: bytes, max_bytes: int, context: ssl.SSLContext
     response = b""
     with suppress(OSError, ValueError, NotListening), connect(address) as tcp_connection:
         tcp_connection.settimeout(CONNECT_TIMEOUT_S)
-        host = parse_host(address)
+        host = certificate_name(address)
         connection = TlsStream(tcp_connection, context, host, CONNECT_TIMEOUT_S) if context else tcp_connection
         connection.sendall(request)
         while len(response) < max_bytes and (chunk := connection.recv(max_bytes - len(response))):

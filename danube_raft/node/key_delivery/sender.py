@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from danube_raft.config import Config
+from danube_raft.config import Config, is_same_address
 from danube_raft.config.x509 import earliest_expiry
 from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
@@ -69,7 +69,11 @@ class KeySender:
             if (now := time.monotonic()) >= next_expiry_check_at:
                 next_expiry_check_at = now + EXPIRY_CHECK_INTERVAL_S
                 self._read_certificate_expiry()
-            recipients = set(self._list_recipients()) - {self._config.raft_address}
+            recipients = {
+                address
+                for address in self._list_recipients()
+                if not is_same_address(address, self._config.raft_address)
+            }
             deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
             for address in self._failure_by_address.copy().keys() - recipients:
                 del self._failure_by_address[address]

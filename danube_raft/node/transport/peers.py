@@ -16,7 +16,7 @@ from typing import Any
 
 import zmq
 
-from danube_raft.config import Config
+from danube_raft.config import Config, is_same_address
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, resolve_in_background
@@ -454,7 +454,7 @@ def bootstrap_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterato
             endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining_keys.__contains__)
         endpoints[PEERS] = PeerPort(context, config, counters, keys)
         for address in config.seed_nodes:
-            if address != config.raft_address:
+            if not is_same_address(address, config.raft_address):
                 endpoints[SEED + address] = SeedLink(context, address, config, counters, keys)
         yield endpoints
     finally:

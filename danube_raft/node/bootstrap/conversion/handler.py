@@ -22,8 +22,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from danube_raft.config import MAX_SEEDS, Config
-from danube_raft.config.peer_urls import peer_url_address
+from danube_raft.config import MAX_SEEDS, Config, is_same_address, normalize_address
+from danube_raft.config.peer_urls import first_peer_address
 from danube_raft.errors import ConfigInvalid, Corrupt, Fatal
 from danube_raft.etcd_file import comparison
 from danube_raft.etcd_file.completeness import decide_completeness
@@ -147,7 +147,8 @@ class ConversionBootstrap(Bootstrap):
         if bootstrap_record is None or self.done:
             return
         is_initialiser_replaced = bool(info.conversion_offer) and any(
-            member.node_id == bootstrap_record.initialiser != info.node_id and member.raft_addr == info.raft_addr
+            member.node_id == bootstrap_record.initialiser != info.node_id
+            and is_same_address(member.raft_addr, info.raft_addr)
             for member in self._members
             if member != self._own_member
         )
@@ -230,6 +231,15 @@ class ConversionBootstrap(Bootstrap):
                 f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
                 f"joined: {_RESTART_ETCD}"
             )
+        known_addresses = {member.member_id: member_address(member) for member in self._report.members}
+        present_ids = {participant.report.member_id for participant in participants}
+        for member in members:
+            known_address = known_addresses[member.member_id]
+            if member.member_id not in present_ids and not is_same_address(known_address, member_address(member)):
+                raise ConfigInvalid(
+                    f"the database at {self._own_member.raft_addr} is from before member {member.label} moved to "
+                    f"{member_address(member)}: {_RESTART_ETCD}"
+                )
 
     def _advance_hasher(self, participants: list[Participant]) -> Fatal | None:
         """Hash the ranges that the members share, and offer the result. Returns the error if that fails."""
@@ -377,7 +387,7 @@ class ConversionBootstrap(Bootstrap):
         reporting_ids = {participant.report.member_id for participant in participants}
         # Only a node without a cluster reports its feature level.
         empty_node_addresses = {
-            seed.address
+            normalize_address(seed.address)
             for seed in self._seeds.others
             if seed.info
             and seed.has_recent_reply(now)
@@ -387,7 +397,8 @@ class ConversionBootstrap(Bootstrap):
         missing_members = [
             member
             for member in expected_members(etcd_members, self._report)
-            if member.member_id not in reporting_ids and member_address(member) not in empty_node_addresses
+            if member.member_id not in reporting_ids
+            and normalize_address(member_address(member)) not in empty_node_addresses
         ]
         if not missing_members:
             return ""
@@ -417,7 +428,7 @@ class ConversionBootstrap(Bootstrap):
 
 def member_address(member: StoredMember) -> str:
     """Return the Raft address of the node that replaces an etcd member; empty if it has no TCP peer URL."""
-    return next(filter(None, map(peer_url_address, member.peer_urls)), "")
+    return first_peer_address(member.peer_urls)
 
 
 def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:

@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.config import NEVER, Config, is_address, is_loopback, split_address
-from danube_raft.config.peer_urls import peer_url_addresses
+from danube_raft.config import NEVER, Config, is_address, is_loopback, is_same_address, split_address
+from danube_raft.config.peer_urls import has_peer_url
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir, lock_member_dir
 from danube_raft.node.boot import read_node_keys
@@ -123,12 +123,12 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
             addresses.append(member_address(member))
     own_urls = [url for member in report.members if member.member_id == report.member_id for url in member.peer_urls]
     is_routable = is_address(config.raft_address) and not is_loopback(split_address("", config.raft_address)[0])
-    if addresses and own_urls and not is_routable and config.raft_address not in peer_url_addresses(own_urls):
+    if addresses and own_urls and not is_routable and not has_peer_url(own_urls, config.raft_address):
         raise ConfigInvalid(
             f"this node advertises {config.raft_address}, but the other members know it as {own_urls[0]}: set "
-            "raft_advertise (etcd's --initial-advertise-peer-urls) accordingly"
+            "raft_advertise accordingly"
         )
-    return tuple(address for address in dict.fromkeys(addresses) if address != config.raft_address)
+    return tuple(address for address in dict.fromkeys(addresses) if not is_same_address(address, config.raft_address))
 
 
 def _bootstrap(

@@ -1,0 +1,86 @@
+"""The addresses that a data directory stores for its member and for the other members.
+
+A directory of etcd has them in its Raft snapshot and WAL, and a store in its newest configuration. Reading takes no
+lock and changes nothing, so it also works while etcd or a node runs on the directory.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from danube_raft.config.peer_urls import first_peer_address, has_peer_url
+from danube_raft.errors import DiskFailed, Fatal
+from danube_raft.node.rejoin import read_newest_configuration
+from danube_raft.storage.converted_dir import ConvertedDir
+from danube_raft.storage.data_dir import DataDir, locate_store
+from danube_raft.storage.files import convert_os_errors
+from danube_raft.wire.entry import Configuration, Member, pack_configuration, unpack_configuration
+
+
+class StoredAddresses(NamedTuple):
+    """A field is empty if the directory does not store it."""
+
+    peer_urls: tuple[str, ...] = ()
+    """The member's own URLs, as spelled."""
+    raft_address: str = ""
+    """The node's own address in its configuration. After `etcdctl member update`, `peer_urls` may not list it."""
+    other_addresses: tuple[str, ...] = ()
+
+
+def read_stored_addresses(path: str | Path) -> StoredAddresses:
+    """Read the addresses in a data directory. Raises Fatal."""
+    data_dir = ConvertedDir(path)
+    if data_dir.needs_conversion():
+        return _read_etcd_addresses(data_dir.member_dir)
+    store = DataDir(locate_store(path))
+    identity = store.last_known_identity()
+    if identity is None:
+        return StoredAddresses()
+    with convert_os_errors(store.path, "read"):
+        configuration = _read_configuration_in_child(store)
+    own_ids = (identity.node_id, *identity.replaces)
+    own_member = next(filter(None, map(configuration.member, own_ids)), None)
+    other_addresses = tuple(
+        _listed_address(configuration, member) for member in configuration.members if member.node_id not in own_ids
+    )
+    if own_member is None:
+        return StoredAddresses(other_addresses=other_addresses)
+    return StoredAddresses(configuration.peer_urls(own_member.node_id), own_member.raft_addr, other_addresses)
+
+
+def _read_etcd_addresses(member_dir: Path) -> StoredAddresses:
+    from danube_raft.etcd_file.member_dir import read_members  # noqa: PLC0415 -- only a conversion needs it
+
+    with convert_os_errors(member_dir, "read"):
+        own_id, members = read_members(member_dir)
+    urls_by_id = {member.member_id: member.peer_urls for member in members}
+    own_urls = urls_by_id.pop(own_id, ())
+    return StoredAddresses(own_urls, "", tuple(map(first_peer_address, urls_by_id.values())))
+
+
+def _listed_address(configuration: Configuration, member: Member) -> str:
+    """Return the address at which a member is expected after its next start."""
+    urls = configuration.peer_urls(member.node_id)
+    return member.raft_addr if has_peer_url(urls, member.raft_addr) else first_peer_address(urls) or member.raft_addr
+
+
+def _read_configuration_in_child(store: DataDir) -> Configuration:
+    """The caller becomes the supervisor, which would otherwise keep RocksDB's memory and threads."""
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as reader:
+        with os.fdopen(write_end, "wb", buffering=0) as writer:
+            if (pid := os.fork()) == 0:
+                exit_code = 1
+                try:
+                    writer.write(pack_configuration(read_newest_configuration(store)))
+                    exit_code = 0
+                except Fatal as error:
+                    writer.write(error.message.encode(errors="replace"))
+                finally:
+                    os._exit(exit_code)
+        output = reader.read()
+    if os.waitpid(pid, 0)[1]:
+        raise DiskFailed(output.decode(errors="replace") or f"the process that read {store.log_path} has failed")
+    return unpack_configuration(output)
