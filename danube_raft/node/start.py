@@ -68,6 +68,7 @@ from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir, locate_store
+from danube_raft.storage.secret_files import repair_secret_files
 from danube_raft.version import __version__, describe_interpreter
 from danube_raft.wire.credentials import ClusterKey
 
@@ -143,6 +144,8 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     data_dir.acquire(config.raft_address, config.client_address, wait_ms=DATA_DIR_LOCK_WAIT_MS, inheritable=inheritable)
     try:
         check_store(config, data_dir)
+        for warning in repair_secret_files(Path(config.data_dir), (getattr(config, name) for name in PATH_SETTINGS)):
+            log.warning("%s", warning)
         ensure_identity(config, data_dir)
         yield data_dir
     finally:

@@ -102,12 +102,12 @@ def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
     return keys
 
 
-def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
+def read_file(path: str | Path, kind: type[Key], *, check_mode: bool = True) -> tuple[Key, ...]:
     """Read a key file. The active key comes first. Raises ConfigInvalid."""
     path = Path(path)
     try:
         # Group access is allowed, because secrets mounted into a container are owned by root and a group.
-        if path.stat().st_mode & 0o007:
+        if check_mode and path.stat().st_mode & 0o007:
             raise ConfigInvalid(f"key file {path} is accessible to all users: chmod 600 {path}")
         text = decode_key_file(path.read_bytes())
     except OSError as error:

@@ -1,0 +1,54 @@
+"""Restores the mode of the secret files that a node has created in its data directory.
+
+Operators run `chmod -R 777` on a volume, and Kubernetes opens a volume to the pod's `fsGroup`. etcd starts after both,
+so the node repairs its files and warns. A link, or a file that a setting names, is the operator's and is never changed.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+
+from danube_raft.storage.files import DISK
+
+_SECRET_FILE_PATTERNS = (
+    "cluster.key",
+    "cluster.key.[0-9]*",
+    "node.key",
+    "member/*/node.key",
+    "fixtures/client/key.pem",
+)
+
+
+def repair_secret_files(data_dir: Path, supplied_paths: Iterable[str]) -> list[str]:
+    """Restrict the secret files to this user, and return a warning for each that others could access.
+
+    The caller holds the directory's lock. `supplied_paths` are the paths in the node's settings.
+    """
+    supplied_files = set(map(os.path.realpath, supplied_paths))
+    warnings = []
+    for path in (path for pattern in _SECRET_FILE_PATTERNS for path in sorted(data_dir.glob(pattern))):
+        try:
+            mode = path.lstat().st_mode
+            if stat.S_ISREG(mode) and mode & 0o077 and os.path.realpath(path) not in supplied_files:
+                _restrict_file(path)
+                warnings.append(
+                    f"secret file {path} was accessible to other users (mode {stat.S_IMODE(mode):04o}): changed its "
+                    "mode to 0600. Rotate the secret if an untrusted user could read it"
+                )
+        except OSError as error:
+            warnings.append(f"cannot restrict secret file {path} to its owner: {error.strerror}; chmod 600 {path}")
+    return warnings
+
+
+def _restrict_file(path: Path) -> None:
+    # Another user may be able to write to the directory, and to replace the file with a link.
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        try:
+            os.fchmod(file.fileno(), 0o600)
+        except PermissionError:
+            # Only the owner can change the mode, so a copy replaces the file. A leftover would keep its mode.
+            path.with_name(f"{path.name}.tmp").unlink(missing_ok=True)
+            DISK.write_atomically(path, (0, file.read()))
