@@ -80,7 +80,9 @@ def test_pod_reserves_documented_memory_without_cpu_limit(pod):
     documented = re.search(r"([\d.]+) GiB for a million", (ROOT / "docs" / "performance.md").read_text())
     assert float(requests["memory"].removesuffix("Gi")) >= float(documented[1])
     assert limits == {"memory": requests["memory"]}
-    assert "cpu" in requests
+    assert requests["cpu"] == "1000m"
+    guide = (ROOT / "docs" / "guides" / "kubernetes.md").read_text()
+    assert f"requests one CPU core and {requests['memory'].removesuffix('Gi')} GiB" in guide
 
 
 def test_quota_fits_the_memory_limit_of_the_pod(pod):
