@@ -4,13 +4,16 @@
 FROM docker.io/library/python:3.13 AS build
 COPY . /source
 RUN python -m venv --without-pip /opt/danube-raft
-RUN pip --python /opt/danube-raft install --no-cache-dir --constraint /source/constraints.txt '/source[etcd,s3,age]'
+RUN pip --python /opt/danube-raft install --no-cache-dir --no-compile --constraint /source/constraints.txt '/source[etcd,s3,age]'
 
 # The health checks of compose files run etcdctl, and restore scripts run etcdutl. Both are static programs.
 FROM gcr.io/etcd-development/etcd:v3.6.14 AS etcd-release
 
 FROM docker.io/library/python:3.13-slim AS programs
 COPY --from=build /opt/danube-raft /opt/danube-raft
+# The base image has no bytecode, so with a read-only root every process would compile what it imports. Unlike a
+# timestamp, a hash stays valid if the builder rewrites the times of the files.
+RUN python -m compileall -q -f --invalidation-mode checked-hash /usr/local/lib /opt/danube-raft/lib
 COPY --from=etcd-release /usr/local/bin/etcdctl /usr/local/bin/etcdctl
 COPY --from=etcd-release /usr/local/bin/etcdutl /usr/local/bin/etcdutl
 RUN ln -s /opt/danube-raft/bin/danube-raft-etcd /usr/local/bin/etcd

@@ -4,12 +4,13 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 
 - `python` and `pip` come from the test environment instead of the base image.
 - `pip` installs only this package. Build tools and dependencies are the installed ones, so nothing is downloaded.
-  It does not compile the modules, because the node needs only some of them.
+- `compileall` does nothing, because the node needs only some of the modules.
 - etcd's image holds only two placeholders for its tools.
 - `chown` does nothing, and the node runs as the user who runs the tests.
 - 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
 
-When the tests run as root, the node is PID 1 in its own PID namespace, as in a container.
+When the tests run as root, the node is PID 1 in its own PID namespace, as in a container. The nightly
+`etcd_command/launchers/test_real_image.py` builds the image with buildah.
 """
 
 import json
@@ -37,9 +38,9 @@ ROOT = Path(__file__).parent.parent
 CONTAINERFILE = ROOT / "Containerfile"
 STEP_TIMEOUT_S = 600
 SHIMS = {
-    "python": f'exec {sys.executable} "$@"',
+    "python": f'[ "$2" = compileall ] || exec {sys.executable} "$@"',
     "pip": f'exec {sys.executable} -m pip --quiet --disable-pip-version-check "$@" '
-    "--no-deps --no-build-isolation --ignore-installed --no-compile",
+    "--no-deps --no-build-isolation --ignore-installed",
     "chown": "exit 0",
 }
 ETCD_IMAGE = "gcr.io/etcd-development/etcd:"
