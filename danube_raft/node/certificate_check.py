@@ -126,12 +126,19 @@ def _check_port(config: Config, client_cert_file: str, client_key_file: str) -> 
     if not config.etcd_cert_file:
         return
     server.verify_mode = ssl.CERT_NONE
-    try:
-        _shake_hands(create_lenient_client(), server)
-    except ssl.SSLError as error:
-        cause = _describe_handshake_error(error)
-        yield CertificateObstacle(f"etcd_cert_file = {config.etcd_cert_file!r} cannot be used: {cause}")
-        return
+    for version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
+        client = create_lenient_client()
+        client.maximum_version = version
+        try:
+            if version >= server.minimum_version:
+                _shake_hands(client, server)
+        except ssl.SSLError as error:
+            is_certain = version == ssl.TLSVersion.TLSv1_3
+            failure = "cannot be used" if is_certain else "cannot be used with clients of TLS 1.2"
+            message = f"etcd_cert_file = {config.etcd_cert_file!r} {failure}: {_describe_handshake_error(error)}"
+            yield CertificateObstacle(message, is_certain)
+            if is_certain:
+                return
     if client_cert_file and (cause := _describe_client_fault(config, client_cert_file, client_key_file)):
         yield CertificateObstacle(f"the etcd port rejects the client certificate {client_cert_file!r}: {cause}")
 
@@ -145,16 +152,18 @@ def _describe_client_fault(config: Config, certificate_file: str, key_file: str)
     try:
         if key_file:
             client.load_cert_chain(certificate_file, key_file, password="")
+        else:
+            # `present_chain` uses TLS 1.2, for which the settings may leave no suite.
+            server.set_ciphers("ECDHE")
     except (OSError, ValueError) as error:
         return describe_load_error(error)
     try:
-        if not key_file:
-            server.set_ciphers("ECDHE")
         session: Any = _shake_hands(client, server)[1] if key_file else present_chain(server, chain)
     except ssl.SSLCertVerificationError as error:
         return error.verify_message
     except ssl.SSLError as error:
-        return _describe_handshake_error(error)
+        hint = "" if key_file else ". Without the client's key, the check needs TLS 1.2, so pass that key too"
+        return _describe_handshake_error(error) + hint
     links = [link.get_info() for link in session._sslobj.get_unverified_chain()]  # noqa: SLF001 -- public since 3.13
     return describe_client_rejection(config, links, read_revoked_client_serials(config))
 

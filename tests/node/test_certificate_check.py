@@ -1,0 +1,232 @@
+"""The certificate check agrees with real handshakes on both ports, and its table of kinds agrees with etcd."""
+
+import asyncio
+import logging
+import socket
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+from certificate_kinds import KINDS, LEAF, Kind, create_kind
+from peer_ca import EXPIRED, PeerCa
+from ports import free_ports
+from real_etcd_versions import etcd_program
+from real_node import WAIT_S, until
+
+from danube_raft import Node
+from danube_raft.config import Config
+from danube_raft.config.tls_context import create_lenient_client
+from danube_raft.errors import ConfigInvalid
+from danube_raft.grpc.listener import Listener
+from danube_raft.node.certificate_check import check_certificates, find_certificate_obstacles
+from danube_raft.node.etcd.tls import Certificates
+from danube_raft.node.key_delivery import channel
+from danube_raft.wire.key_delivery import TicketReply
+
+COMMON_KINDS = (
+    "second CA of a subject",
+    "third CA of a subject",
+    "subject of the CA",
+    "no digitalSignature",
+    "RSA-1024",
+)
+KIND_NAMES = [pytest.param(name, marks=[] if name in COMMON_KINDS else [pytest.mark.nightly]) for name in KINDS]
+
+
+@pytest.fixture(scope="module")
+def ca(tmp_path_factory):
+    return PeerCa(tmp_path_factory.mktemp("certificates") / "ca")
+
+
+@pytest.fixture(scope="module")
+def port_settings(ca):
+    files = ca.issue("port")
+    return {
+        "etcd_listen": "127.0.0.1:1",
+        **{f"etcd_{name}_file": files[f"raft_{name}_file"] for name in ("cert", "key")},
+    }
+
+
+def peer_config(files, **settings):
+    return Config(raft_cert_file=files[0], raft_key_file=files[1], raft_ca_file=files[2], **settings)
+
+
+def connect_peers(config, monkeypatch, host="127.0.0.1"):
+    """Return the failures of both ends of key delivery."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        dialer_socket, listener_socket = socket.create_connection(server.getsockname()), server.accept()[0]
+    monkeypatch.setattr(channel, "connect", lambda _: dialer_socket)
+
+    def listen():
+        with listener_socket, channel.accept(config, listener_socket, "127.0.0.1") as connection:
+            connection.send(connection.receive(TicketReply))
+
+    def dial():
+        with channel.dial(config, f"{host}:1") as connection:
+            connection.send(TicketReply(True))
+            connection.receive(TicketReply)
+
+    with ThreadPoolExecutor() as executor:
+        return "".join(str(end.exception(WAIT_S) or "") for end in [executor.submit(listen), executor.submit(dial)])
+
+
+async def is_admitted_by_port(certificates, files):
+    class Greeter(asyncio.Protocol):
+        def connection_made(self, transport):
+            transport.write(b"!")
+            transport.close()
+
+    def connect():
+        context = create_lenient_client()
+        context.load_cert_chain(*files[:2])
+        with suppress(OSError), socket.create_connection(address, WAIT_S) as tcp, context.wrap_socket(tcp) as tls:
+            return tls.recv(1) == b"!"
+        return False
+
+    server = socket.create_server(("127.0.0.1", 0))
+    address = server.getsockname()
+    listener = Listener(server, Greeter, certificates.context_for_connection, lambda: True, False)
+    try:
+        is_admitted = await asyncio.to_thread(connect)
+        await asyncio.gather(*listener._handshake_tasks)
+        return is_admitted
+    finally:
+        listener.close()
+
+
+def assert_cause(text, cause):
+    assert cause in text
+    assert bool(text) == bool(cause), text
+
+
+def certain_messages(*arguments):
+    return "".join(message for message, is_certain in find_certificate_obstacles(*arguments) if is_certain)
+
+
+@pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
+@pytest.mark.parametrize("name", KIND_NAMES)
+async def test_check_predicts_the_handshakes(tmp_path, port_settings, monkeypatch, caplog, name, version):
+    kind = KINDS[name]
+    files = create_kind(tmp_path / "files", kind)
+    config = peer_config(files, raft_listen="127.0.0.1:1", tls_max_version=version)
+    assert_cause(certain_messages(config), kind.cause)
+    assert bool(connect_peers(config, monkeypatch)) == bool(kind.cause)
+
+    config = Config(**port_settings, etcd_client_ca_file=files[2], tls_max_version=version)
+    assert_cause(certain_messages(config, *files[:2]), kind.cause)
+    assert_cause(certain_messages(config, files[0]), kind.cause)
+    assert await is_admitted_by_port(Certificates(config), files) == (not kind.cause)
+    assert_cause(caplog.text, kind.cause)
+    assert ("subject 'CN=" in caplog.text) == bool(kind.cause)
+
+    if not kind.cause:
+        assert not certain_messages(replace(config, etcd_cert_file=files[0], etcd_key_file=files[1]), *files[:2])
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@pytest.mark.parametrize("version", ["3.4", "3.7"])
+@pytest.mark.parametrize("name", KINDS)
+def test_table_of_kinds_agrees_with_etcd(tmp_path, name, version):
+    certificate, key, ca_file = create_kind(tmp_path / "files", KINDS[name])
+    port, peer_port = free_ports(2)
+    url = f"https://127.0.0.1:{port}"
+    server = (
+        *(etcd_program(version), "--data-dir", tmp_path / "data", "--heartbeat-interval=10", "--election-timeout=50"),
+        *("--listen-client-urls", url, "--advertise-client-urls", url),
+        *("--listen-peer-urls", f"http://127.0.0.1:{peer_port}"),
+        *("--cert-file", certificate, "--key-file", key, "--trusted-ca-file", ca_file, "--client-cert-auth"),
+    )
+    client = (
+        *(etcd_program(version, "etcdctl"), "--endpoints", url, "--command-timeout=2s", "get", "key"),
+        *("--cert", certificate, "--key", key, "--cacert", ca_file),
+    )
+    log_path = tmp_path / "log"
+    with log_path.open("w") as log, subprocess.Popen(server, stdout=log, stderr=log) as etcd:
+        try:
+            until(lambda: "ready to serve client" in log_path.read_text(), "etcd")
+            result = subprocess.run(client, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        finally:
+            etcd.kill()
+    assert (result.returncode == 0) == (version in KINDS[name].etcd_versions), result.stderr
+
+
+async def test_port_admits_clients_of_both_cas_of_a_subject(tmp_path, port_settings):
+    clients = [create_kind(tmp_path / name, Kind(leaf={"authorityKeyIdentifier": "none"})) for name in "abc"]
+    (tmp_path / "both").write_text("".join((tmp_path / name / "ca.crt").read_text() for name in "ab"))
+    certificates = Certificates(Config(**port_settings, etcd_client_ca_file=str(tmp_path / "both")))
+    assert [await is_admitted_by_port(certificates, files) for files in clients * 2] == [True, True, False] * 2
+
+
+def test_wildcard_stands_for_exactly_one_label(tmp_path, monkeypatch):
+    files = create_kind(tmp_path / "files", Kind(), "DNS:*.etcd,DNS:*.my_net.test")
+    for host, is_valid in {"etcd-2.etcd": True, "a_b.my_net.test": True, "etcd": False, "a.b.etcd": False}.items():
+        config = peer_config(files, raft_listen="127.0.0.1:1", raft_advertise=f"{host}:1", raft_skip_client_san=True)
+        cause = "" if is_valid else f"but not for {host}; reissue it"
+        assert_cause(certain_messages(config), cause)
+        assert_cause(connect_peers(config, monkeypatch, host), cause)
+
+
+def test_rejected_peer_is_logged_with_subject_and_remedy(ca, monkeypatch):
+    failures = connect_peers(Config(**ca.issue("old", validity=EXPIRED)), monkeypatch)
+    assert "certificate has expired (subject 'CN=old', issuer 'CN=ca'); renew it" in failures
+
+
+def test_settings_that_peers_may_not_share_only_warn(tmp_path, ca, caplog):
+    config = Config(**ca.issue("own"), raft_listen="127.0.0.1:1", raft_allowed_cns="others")
+    other_ca_file = str(PeerCa(tmp_path / "other").root_file)
+    check_certificates(replace(config, raft_ca_file=other_ca_file), needs_peers=True)
+    assert {record.levelno for record in caplog.records} == {logging.WARNING}
+    assert "add its CA to raft_ca_file" in caplog.text
+    assert "not in raft_allowed_cns" in caplog.text
+    expired = Config(**ca.issue("foreign", validity=EXPIRED) | {"raft_ca_file": other_ca_file})
+    assert "renew it" in certain_messages(expired)
+
+
+def test_client_certificate_is_checked_against_the_port_policy(ca, port_settings):
+    client = ca.issue("client")["raft_cert_file"]
+    config = Config(**port_settings, etcd_client_ca_file=str(ca.root_file))
+    assert not find_certificate_obstacles(config, client)
+    assert "is revoked" in certain_messages(replace(config, etcd_client_crl_file=ca.revoke("client")), client)
+    assert "none of etcd_allowed_hostnames" in certain_messages(replace(config, etcd_allowed_hostnames="a"), client)
+    assert "the key does not match" in certain_messages(config, client, config.etcd_key_file)
+    assert "holds no certificate" in certain_messages(config, __file__)
+    assert "cannot read" in certain_messages(config, client + ".missing")
+
+
+def test_version_1_certificate_serves_a_client_but_names_no_peer(tmp_path, port_settings):
+    files = create_kind(tmp_path / "files", Kind(leaf=dict.fromkeys(LEAF)))
+    assert not find_certificate_obstacles(Config(**port_settings, etcd_client_ca_file=files[2]), *files[:2])
+    assert "with that host in its subjectAltName" in certain_messages(peer_config(files))
+
+
+def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
+    certificate, key, _ = create_kind(tmp_path / "files", KINDS["no digitalSignature"])
+    config = Config(etcd_listen="127.0.0.1:1", etcd_cert_file=certificate, etcd_key_file=key)
+    ((message, is_certain),) = find_certificate_obstacles(config)
+    assert "with clients of TLS 1.2" in message
+    assert not is_certain
+    assert not find_certificate_obstacles(replace(config, tls_min_version="TLS1.3"))
+    assert "digitalSignature" in certain_messages(replace(config, tls_max_version="TLS1.2"))
+
+
+def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
+    settings = ca.issue("expired", validity=EXPIRED)
+    own, other, client = (f"127.0.0.1:{port}" for port in free_ports(3))
+    settings |= {"raft_listen": own, "client_listen": client}
+    with pytest.raises(ConfigInvalid, match=r"peers reject raft_cert_file = .*expired.*renew it"):
+        Node(data_dir=str(tmp_path / "first"), threads=True, seed_nodes=(own, other), **settings).start()
+    # The second start has the key.
+    for seed_nodes in ((), (own, other)):
+        with Node(data_dir=str(tmp_path / "single"), threads=True, seed_nodes=seed_nodes, **settings):
+            pass
+
+
+def test_message_callback_ends_with_the_handshake(port_settings):
+    context = Certificates(Config(**port_settings)).context
+    with pytest.raises(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), True).do_handshake()
+    assert context._msg_callback is None
