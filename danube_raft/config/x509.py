@@ -148,7 +148,8 @@ def list_hosts(certificate: Any) -> tuple[list[str], list[str]]:
 
 def read_common_name(certificate: Any) -> str:
     """Return the last common name, which is the one that etcd uses, of a certificate that `ssl` has decoded."""
-    return ["", *(value for rdn in certificate["subject"] for name, value in rdn if name == "commonName")][-1]
+    names: list[str] = [value for rdn in certificate["subject"] for name, value in rdn if name == "commonName"]
+    return names[-1] if names else ""
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:

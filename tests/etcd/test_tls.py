@@ -147,7 +147,8 @@ async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monke
         assert await connect(client_context(files, "broker"))
     assert [re.sub(r"^TLS handshake with 127.0.0.1:\d+ failed: ", "", line) for line in caplog.messages] == [
         (
-            "the client certificate was rejected: self-signed certificate (subject 'CN=stranger', issuer 'CN=stranger'); "
+            "the client certificate was rejected: self-signed certificate "
+            "(subject 'CN=stranger', issuer 'CN=stranger'); "
             "add its CA to etcd_client_ca_file, or append the missing intermediate CAs to the certificate's file"
         ),
         "peer did not return a certificate; give the client a certificate of a CA in etcd_client_ca_file",

@@ -106,7 +106,7 @@ def certain_messages(*arguments):
     return "".join(message for message, is_certain in find_certificate_obstacles(*arguments) if is_certain)
 
 
-@pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
+@pytest.mark.parametrize("version", [pytest.param("TLS1.2", marks=pytest.mark.nightly), "TLS1.3"])
 @pytest.mark.parametrize("name", KIND_NAMES)
 async def test_check_predicts_the_handshakes(tmp_path, port_settings, monkeypatch, caplog, name, version):
     kind = KINDS[name]
@@ -213,16 +213,18 @@ def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
     assert "digitalSignature" in certain_messages(replace(config, tls_max_version="TLS1.2"))
 
 
+@pytest.mark.process
 def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
     settings = ca.issue("expired", validity=EXPIRED)
     own, other, client = (f"127.0.0.1:{port}" for port in free_ports(3))
-    settings |= {"raft_listen": own, "client_listen": client}
+    settings |= {"raft_listen": own, "client_listen": client, "threads": True}
     with pytest.raises(ConfigInvalid, match=r"peers reject raft_cert_file = .*expired.*renew it"):
-        Node(data_dir=str(tmp_path / "first"), threads=True, seed_nodes=(own, other), **settings).start()
-    # The second start has the key.
-    for seed_nodes in ((), (own, other)):
-        with Node(data_dir=str(tmp_path / "single"), threads=True, seed_nodes=seed_nodes, **settings):
-            pass
+        Node(data_dir=str(tmp_path / "first"), seed_nodes=(own, other), **settings).start()
+    # At the first start, the node is alone. At the second, it has the key.
+    with Node(data_dir=str(tmp_path / "single"), **settings):
+        pass
+    with Node(data_dir=str(tmp_path / "single"), seed_nodes=(own, other), may_bootstrap=False, **settings):
+        pass
 
 
 def test_message_callback_ends_with_the_handshake(port_settings):

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from certificate_kinds import KINDS, create_kind
 from conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
 from converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_dir
 from peer_ca import PeerCa
@@ -291,6 +292,27 @@ def test_rolling_swap_is_rejected_and_full_swap_works(tmp_path, scheme):
         hosts.stop()
         hosts.run(*DANUBE_RAFT)
         assert hosts.read_states() == states
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", ["second CA of a subject", "subject of the CA", "no digitalSignature", "RSA-1024"])
+def test_unusual_peer_certificate_swaps_or_changes_nothing(tmp_path, name):
+    certificate, key, authority = create_kind(tmp_path / "files", KINDS[name])
+    with Hosts(tmp_path, 2, "https") as hosts:
+        for host in hosts:
+            host.flags |= {"peer-cert-file": certificate, "peer-key-file": key, "peer-trusted-ca-file": authority}
+        hosts.run(etcd_program(NEWEST))
+        hosts[0].put("key", "value")
+        states = hosts.read_states()
+        hosts.stop()
+        if KINDS[name].cause:
+            files = hosts.hash_files()
+            hosts[0].start(*DANUBE_RAFT)
+            hosts[0].await_rejection(KINDS[name].cause, **{"exit_code": 2} if name == "RSA-1024" else {})
+            assert hosts.hash_files() == files
+        else:
+            hosts.run(*DANUBE_RAFT)
+            assert hosts.read_states() == states
 
 
 def test_directory_of_running_etcd_is_rejected(tmp_path):
