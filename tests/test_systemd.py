@@ -41,7 +41,7 @@ def unit_text():
 
 def service():
     """The settings in the section [Service]."""
-    unit = ConfigParser(interpolation=None)
+    unit = ConfigParser(interpolation=None, strict=False)
     unit.optionxform = str
     unit.read_string(unit_text())
     return dict(unit["Service"])
