@@ -16,7 +16,7 @@ from .options import EtcdOptions
 from .translation import build_config, name_flags_in_error
 
 NOT_CHECKED = (
-    "the other hosts (run the check on each), whether the members' databases agree, the launcher's sandbox and CPU "
+    "the other hosts (run the check on each), whether the members' databases agree, a container's sandbox, the CPU "
     "limit, and the calls that your clients use"
 )
 

@@ -34,6 +34,7 @@ from danube_raft.node.key_delivery.channel import NotListening, connect
 from danube_raft.node.memory_budget import IDLE_BYTES, OVERHEAD_BYTES, apply_limit_setting
 from danube_raft.node.start import check_prerequisites, resolve_config
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory
+from danube_raft.node.system.syscall_filter import check_unit_syscall_filter
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
@@ -89,6 +90,9 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "",
     with guard():
         report = _check_layout(config, data_dir, occupant, Path(wal_dir) if wal_dir else None, findings)
     _check_listeners(config, occupant, findings)
+    if occupant is not None:
+        with guard():
+            check_unit_syscall_filter(occupant.pid)
     with guard():
         _check_certificates(config, report, client_certificate, findings)
     memory_limit = _check_memory_limit(config, occupant, findings)

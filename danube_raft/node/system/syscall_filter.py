@@ -7,16 +7,25 @@ No option disables the call. A filter may kill the caller, so a child process tr
 from __future__ import annotations
 
 import os
+import re
 import resource
+import subprocess
 from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.system.memory import read_counters
 
+SYSTEMCTL_TIMEOUT_S = 10
+_DENIED_MESSAGE = (
+    "cannot start libzmq's threads: a system call filter, such as systemd's SystemCallFilter=~@resources, denies "
+    "sched_setscheduler; add the line SystemCallFilter=sched_setscheduler after that directive, or allow the call in "
+    "the container's seccomp profile"
+)
+
 
 def check_syscall_filter() -> None:
-    """Raise ConfigInvalid if a seccomp filter denies the call."""
+    """Raise ConfigInvalid if a seccomp filter denies this process the call."""
     if not read_counters(Path("/proc/self/status")).get("Seccomp"):
         return
     with suppress(OSError):
@@ -28,8 +37,17 @@ def check_syscall_filter() -> None:
             finally:
                 os._exit(1)
         if os.waitpid(pid, 0)[1]:
-            raise ConfigInvalid(
-                "cannot start libzmq's threads: a system call filter, such as systemd's SystemCallFilter=~@resources, "
-                "denies sched_setscheduler; add the line SystemCallFilter=sched_setscheduler after that directive, or "
-                "allow the call in the container's seccomp profile"
-            )
+            raise ConfigInvalid(_DENIED_MESSAGE)
+
+
+def check_unit_syscall_filter(pid: int) -> None:
+    """Raise ConfigInvalid if the systemd service of this process, if any, will deny the call at its next start."""
+    with suppress(OSError, subprocess.SubprocessError):
+        if unit := re.search(r"/([^/]+\.service)$", Path(f"/proc/{pid}/cgroup").read_text(), re.MULTILINE):
+            command = ("systemctl", "show", "--value", "--property=SystemCallFilter", "--", unit[1])
+            calls = subprocess.check_output(  # noqa: S603 -- a fixed command
+                command, text=True, stderr=subprocess.DEVNULL, timeout=SYSTEMCTL_TIMEOUT_S
+            ).strip()
+            # systemd expands the groups. A list that starts with a tilde names the denied calls.
+            if calls and ("sched_setscheduler" in calls) == calls.startswith("~"):
+                raise ConfigInvalid(f"{unit[1]}: {_DENIED_MESSAGE}")

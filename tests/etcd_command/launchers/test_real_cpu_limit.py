@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -45,8 +44,7 @@ def test_node_starts_and_serves_with_a_tenth_of_a_core(tmp_path, cgroup, has_byt
 
     def put():
         assert node.poll() is None, log_path.read_text()
-        with suppress(OSError):
-            return "header" in post_json(address, "kv/put", key="YQ==", value="YQ==")
+        return "header" in post_json(address, "kv/put", key="YQ==", value="YQ==")
 
     log_path, started_at = tmp_path / "log", time.monotonic()
     with log_path.open("w") as log:
@@ -55,9 +53,7 @@ def test_node_starts_and_serves_with_a_tenth_of_a_core(tmp_path, cgroup, has_byt
         until(put, "the first write", START_S)
         served_at = time.monotonic()
         assert all(put() for _ in range(PUT_COUNT))
-        print(
-            f"first write after {served_at - started_at:.1f} s, {PUT_COUNT} more in {time.monotonic() - served_at:.1f} s"
-        )
+        print(f"first write: {served_at - started_at:.1f} s; {PUT_COUNT} more: {time.monotonic() - served_at:.1f} s")
         node.terminate()
         assert node.wait(START_S) == 0
     finally:

@@ -17,6 +17,7 @@ GUIDES = Path(__file__).parents[3] / "docs" / "guides"
 DATA_DIR = "/var/lib/etcd/default"
 START_TIMEOUT_S = 15
 """Replaces systemd's 90 s, so that the test need not wait as long."""
+REMEDY = "add the line SystemCallFilter=sched_setscheduler"
 HARDENING = """\
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
 ProcSubset=pid
@@ -120,6 +121,8 @@ def test_hardened_cluster_swaps_and_returns_with_new_writes(directory):
         first.run("etcdctl put before 1")
         members = first.run("etcdctl member list")
         for host in hosts:
+            assert "found no obstacle" in host.run(guide_block("MainPID"))
+        for host in hosts:
             host.run("systemctl stop etcd")
 
         first.run(guide_block("--rename --add"))
@@ -154,7 +157,9 @@ def test_hardened_cluster_swaps_and_returns_with_new_writes(directory):
 
 def test_member_with_debians_defaults_swaps_and_returns_without_writes(directory):
     with boot_hosts(directory, 1) as (host,):
-        host.run("systemctl start etcd; etcdctl put before 1; systemctl stop etcd")
+        host.run("systemctl start etcd; etcdctl put before 1")
+        assert "found no obstacle" in host.run(guide_block("MainPID"))
+        host.run("systemctl stop etcd")
         host.run(guide_block("--rename --add"))
         host.await_state("etcd", "active")
         assert re.findall(r"\b\d+\b", host.run(guide_block("grep revision"), DATA_DIR=DATA_DIR)) == ["2", "2"]
@@ -164,17 +169,24 @@ def test_member_with_debians_defaults_swaps_and_returns_without_writes(directory
         assert host.run("etcdctl get before --print-value-only") == "1"
 
 
-@pytest.mark.parametrize("action", ["", "SystemCallErrorNumber=EPERM"], ids=["kill", "fail"])
-def test_denied_system_call_is_named_before_data_changes(directory, action):
+@pytest.mark.parametrize(
+    "directives",
+    [HARDENING, "SystemCallFilter=~@privileged @resources\nSystemCallErrorNumber=EPERM\n"],
+    ids=["kill", "fail"],
+)
+def test_denied_system_call_is_named_before_data_changes(directory, directives):
     with boot_hosts(directory, 1) as (host,):
-        configure_etcd([host], HARDENING + action)
+        configure_etcd([host], directives)
+        assert re.search(f"obstacle: etcd.service: .*{REMEDY}", host.run(guide_block("MainPID"), check=False))
         host.run("systemctl stop etcd")
         list_files = f"find {DATA_DIR} -type f -exec sha256sum {{}} +"
         files = host.run(list_files)
         host.run(guide_block("--rename --add"))
         host.await_state("etcd", "failed")
-        until(lambda: "add the line SystemCallFilter=sched_setscheduler" in host.journal(), "the error is logged")
+        until(lambda: REMEDY in host.journal(), "the error is logged")
         assert host.run(list_files) == files
+        set_directives(host, f"{directives}SystemCallFilter=sched_setscheduler\n")
+        host.run("systemctl start etcd")
 
 
 def test_documented_unit_serves_takes_backups_and_restarts_processes(directory):
