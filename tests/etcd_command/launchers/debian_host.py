@@ -45,7 +45,7 @@ class DebianHost:
         return self.run(f"systemctl show --value --property {property_name} {unit}", check=False)
 
     def journal(self):
-        return self.run("journalctl --no-pager --lines 60 --unit etcd --unit danube-raft", check=False)
+        return self.run("journalctl --no-pager --lines 200 --unit etcd --unit danube-raft", check=False)
 
     def await_state(self, unit, expected_state):
         until(lambda: self.show(unit, "ActiveState") in (expected_state, "failed"), f"{unit} is {expected_state}", 120)
@@ -116,6 +116,7 @@ def _boot(name, directory, network):
         stack.callback(init.kill)
         host = DebianHost(init.pid)
         host.await_state("basic.target", "active")
+        host.write("/etc/hosts", f"127.0.0.1 localhost {name}\n")
         yield host
 
 

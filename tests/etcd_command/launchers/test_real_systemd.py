@@ -198,7 +198,6 @@ def test_documented_unit_serves_takes_backups_and_restarts_processes(directory):
         settings = guide_block("seed_nodes:", "deployment.md").replace(", host2:7650, host3:7650", "")
         settings += "etcd_listen: 127.0.0.1:2379\nbackup_dir: /mnt/backups/danube-raft\n"
         host.write("/etc/danube-raft.yaml", settings)
-        host.write("/etc/hosts", "127.0.0.1 localhost host1\n")
         host.write("/etc/systemd/system/danube-raft.service", guide_block("[Service]", "deployment.md"))
         host.run(guide_block("systemctl enable", "deployment.md"))
         host.await_state("danube-raft", "active")
