@@ -1,4 +1,4 @@
-"""A node under the CPU limit that Kubernetes calls 100m, in a real cgroup. Run with `-s` to see the times."""
+"""A node under a low CPU limit, in a real cgroup. Run with `-s` to see the times."""
 
 import os
 import subprocess
@@ -16,11 +16,10 @@ from tests.etcd_command.launchers.debian_host import in_cgroups, new_cgroup, own
 pytestmark = [pytest.mark.nightly, pytest.mark.process]
 
 START_S = 400
-PUT_COUNT = 1_000
 
 
 @pytest.fixture
-def cgroup():
+def cgroup(millicores):
     parent = own_cgroup("cpu") or own_cgroup("")
     if parent is None or not os.access(parent, os.W_OK):
         pytest.skip("this user may not create cgroups")
@@ -28,13 +27,14 @@ def cgroup():
         limit_files = [path for name in ("cpu.cfs_quota_us", "cpu.max") if (path := cgroup / name).exists()]
         if not limit_files:
             pytest.skip("this user may not create cgroups")
-        limit_files[0].write_text("10000")
+        limit_files[0].write_text(str(100 * millicores))
         yield cgroup
 
 
-@pytest.mark.parametrize("has_bytecode", [True, False], ids=["bytecode", "no-bytecode"])
-def test_node_starts_and_serves_with_a_tenth_of_a_core(tmp_path, cgroup, has_bytecode):
-    """Without bytecode, the imports take longer than any of the supervisor's timeouts."""
+@pytest.mark.parametrize(("millicores", "has_bytecode"), [(100, True), (100, False), (30, False)])
+def test_node_starts_and_serves_under_cpu_limit(tmp_path, cgroup, millicores, has_bytecode):
+    """With 30 millicores and no bytecode, the imports take longer than any of the supervisor's timeouts."""
+    put_count = 3 * millicores
     address, peer_address = (f"127.0.0.1:{port}" for port in free_ports(2))
     command = [Path(sys.executable).with_name("danube-raft-etcd"), "--name", "one", "--data-dir", tmp_path / "data"]
     command += ["--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"]
@@ -52,8 +52,8 @@ def test_node_starts_and_serves_with_a_tenth_of_a_core(tmp_path, cgroup, has_byt
     try:
         until(put, "the first write", START_S)
         served_at = time.monotonic()
-        assert all(put() for _ in range(PUT_COUNT))
-        print(f"first write: {served_at - started_at:.1f} s; {PUT_COUNT} more: {time.monotonic() - served_at:.1f} s")
+        assert all(put() for _ in range(put_count))
+        print(f"first write: {served_at - started_at:.1f} s; {put_count} more: {time.monotonic() - served_at:.1f} s")
         node.terminate()
         assert node.wait(START_S) == 0
     finally:
