@@ -127,7 +127,7 @@ def test_member_update_moves_a_node_in_any_order(tmp_path, scheme):
     ("scheme", "advertised_host", "listen_host", "zeros"),
     [
         ("https", "LocalHost", "127.0.0.1", ""),
-        ("https", "localhost.", "127.0.0.1", "0"),
+        ("https", "localhost", "127.0.0.1", "0"),
         ("http", "[::1]", "0.0.0.0", ""),
         ("https", "[0:0::0001]", "[::0]", ""),
         ("https", "[::FFFF:127.0.0.1]", "[::ffff:127.0.0.1]", ""),

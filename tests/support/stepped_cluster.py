@@ -110,6 +110,11 @@ class SteppedCluster:
         self.down = set()
         self.partitioned = set()
         self.dropped = Counter()
+        self.listen_addresses = {}
+        """By node ID: where a node receives queries, if not at its advertised address."""
+
+    def _listen_address(self, node):
+        return self.listen_addresses.get(node.node_id, node.config.raft_address)
 
     def running_nodes(self):
         return [node for node_id, node in sorted(self.nodes.items()) if node_id not in self.down]
@@ -176,11 +181,11 @@ class SteppedCluster:
         replies, node.peer_replies = node.peer_replies, []
         for address, header, message in queries:
             for other in self.running_nodes():
-                if other.config.raft_address == address and not self.partitioned & {node.node_id, other.node_id}:
+                if self._listen_address(other) == address and not self.partitioned & {node.node_id, other.node_id}:
                     other.queue_peer_message(FromPeer((b"%d" % node.node_id,), header, message))
         for (sender_id,), frame in replies:
             self.nodes[int(sender_id)].queue_query_reply(
-                FromPeer((node.config.raft_address.encode(),), *peer.unpack(frame))
+                FromPeer((self._listen_address(node).encode(),), *peer.unpack(frame))
             )
         return bool(queries or replies)
 

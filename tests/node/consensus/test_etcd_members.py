@@ -252,3 +252,37 @@ def test_random_changes_with_leader_failures_match_the_model(seed):
         operator.cluster.check_invariants()
     operator.converge()
     operator.cluster.check_invariants()
+
+
+def test_member_follows_its_updated_url_once_it_listens_there():
+    cluster = EtcdMemberCluster(etcd_access_rules=True)
+    node = cluster.nodes[1 + cluster.until(cluster.newest_leader).node_id % 3]
+
+    def stored_addresses():
+        return cluster.configuration.member(node.node_id).raft_addr, cluster.configuration.peer_urls(node.node_id)
+
+    for host in (7, 8):
+        old_address, _ = stored_addresses()
+        assert cluster.change("update", node.node_id, (peer_url(host),)) == ""
+        cluster.advance(6_000)
+        assert stored_addresses() == (old_address, (peer_url(host),))
+        cluster.listen_addresses[node.node_id] = f"host{host}:2380"
+        cluster.advance(6_000)
+        assert stored_addresses() == (f"host{host}:2380", (peer_url(host),))
+    node.log.close()
+    node.boot()
+    cluster.advance(6_000)
+    assert stored_addresses() == ("host8:2380", (peer_url(8),))
+
+
+def test_native_node_keeps_its_advertised_address_after_an_update():
+    cluster = EtcdMemberCluster()
+    cluster.listen_addresses[2] = "host7:2380"
+    assert cluster.change("update", 2, (peer_url(7),)) == ""
+    cluster.advance(6_000)
+    assert cluster.configuration.member(2).raft_addr == "host2:2380"
+
+
+def test_another_spelling_of_a_used_address_is_rejected():
+    cluster = EtcdMemberCluster(1)
+    assert "another member has the address host1:2380" in cluster.change("add", NEW_ID, ("https://HOST1.:02380",))

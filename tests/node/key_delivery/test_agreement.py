@@ -212,3 +212,10 @@ def test_node_recognises_itself_under_another_name():
     model.nodes = dict(zip(AB, nodes, strict=True))
     model.run_until_all_have_key()
     assert len(model.distinct_keys) == 1
+
+
+def test_nodes_agree_although_their_spellings_sort_differently():
+    a, b = ModelNode("a:1", ("a:1", "B:1")), ModelNode("b:1", ("A.:01", "b:1"))
+    model = Model(0, [a, b])
+    model.nodes |= {"A.:01": a, "B:1": b}
+    model.run_until_all_have_key()
