@@ -308,7 +308,7 @@ def test_unusual_peer_certificate_swaps_or_changes_nothing(tmp_path, name):
         if KINDS[name].cause:
             files = hosts.hash_files()
             hosts[0].start(*DANUBE_RAFT)
-            hosts[0].await_rejection(KINDS[name].cause, **{"exit_code": 2} if name == "RSA-1024" else {})
+            hosts[0].await_rejection(KINDS[name].cause, exit_code=1 if name == "RSA-1024" else 2)
             assert hosts.hash_files() == files
         else:
             hosts.run(*DANUBE_RAFT)
