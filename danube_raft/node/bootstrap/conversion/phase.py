@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -112,6 +112,9 @@ def _join_converted_cluster(
 
 def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, ...]:
     """Return the addresses of the other members that must respond. Raises ConfigInvalid."""
+    own_urls = [url for member in report.members if member.member_id == report.member_id for url in member.peer_urls]
+    # With etcd's flags, the scheme of a member's URLs decides whether its node uses TLS.
+    own_schemes = _list_schemes(own_urls) if config.etcd_peer_urls and not config.cluster_key_file else set()
     addresses = []
     for member in expected_members(report.members, report):
         if member.member_id != report.member_id:
@@ -120,8 +123,13 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
                     f"member {member.label} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
                     "set a URL with its host and port with `etcdctl member update`"
                 )
+            if own_schemes and own_schemes.isdisjoint(_list_schemes(member.peer_urls)):
+                raise ConfigInvalid(
+                    f"member {member.label} has the peer URL {member.peer_urls[0]}, but this member has {own_urls[0]}. "
+                    "The peer URLs of all members must have the same scheme: while etcd runs, change the URLs with "
+                    "`etcdctl member update`, and restart that member with matching listen URLs"
+                )
             addresses.append(member_address(member))
-    own_urls = [url for member in report.members if member.member_id == report.member_id for url in member.peer_urls]
     is_routable = is_address(config.raft_address) and not is_loopback(split_address("", config.raft_address)[0])
     if addresses and own_urls and not is_routable and not has_peer_url(own_urls, config.raft_address):
         raise ConfigInvalid(
@@ -129,6 +137,10 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
             "raft_advertise accordingly"
         )
     return tuple(address for address in dict.fromkeys(addresses) if not is_same_address(address, config.raft_address))
+
+
+def _list_schemes(urls: Iterable[str]) -> set[str]:
+    return {url.partition(":")[0].lower() for url in urls}
 
 
 def _bootstrap(
