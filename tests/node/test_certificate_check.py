@@ -24,6 +24,10 @@ from danube_raft.grpc.listener import Listener
 from danube_raft.node.certificate_check import check_certificates, find_certificate_obstacles
 from danube_raft.node.etcd.tls import Certificates
 from danube_raft.node.key_delivery import channel
+from danube_raft.node.key_delivery.provision import start_key_delivery
+from danube_raft.node.start import locked_data_dir
+from danube_raft.storage.cluster_key_file import save_delivered_keys
+from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import TicketReply
 
 COMMON_KINDS = (
@@ -225,6 +229,16 @@ def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
         pass
     with Node(data_dir=str(tmp_path / "single"), seed_nodes=(own, other), may_bootstrap=False, **settings):
         pass
+
+
+def test_bootstrapping_node_with_the_key_only_warns(tmp_path, ca, caplog):
+    own, other = (f"127.0.0.1:{port}" for port in free_ports(2))
+    settings = ca.issue("outdated", validity=EXPIRED)
+    config = Config(data_dir=str(tmp_path), raft_listen=own, seed_nodes=(own, other), **settings)
+    with locked_data_dir(config, inheritable=False) as data_dir:
+        save_delivered_keys(tmp_path, (ClusterKey(b"s" * 32, b"a" * 32),))
+        start_key_delivery(config, data_dir, (), tuple, str).close()
+    assert "renew it" in caplog.text
 
 
 def test_message_callback_ends_with_the_handshake(port_settings):
