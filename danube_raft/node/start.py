@@ -21,6 +21,7 @@ Every step can be interrupted at any point; the next start repeats it.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import secrets
@@ -271,12 +272,19 @@ def _convert_etcd_data(
         return convert_data_dir(config, data_dir, context)
 
 
-def _check_port_is_free(setting_name: str, address: str) -> None:
-    """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
+def check_port_is_free(
+    setting_name: str, address: str, will_be_released: Callable[[int], bool] = lambda _: False
+) -> None:
+    """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail.
+
+    A port that is in use counts as free if `will_be_released` is true for it.
+    """
     host, port = split_listen_address(setting_name, resolve_listen_address(address))
     try:
         bind_tcp_socket(host, port).close()
     except OSError as error:
+        if error.errno == errno.EADDRINUSE and will_be_released(port):
+            return
         raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
 
 
@@ -297,9 +305,9 @@ def _log_open_ports(config: Config) -> None:
 def check_ports_are_free(config: Config) -> None:
     """Raise PortInUse if the Raft port or the client port is taken."""
     for address in config.raft_listen_addresses:
-        _check_port_is_free("raft_listen", address)
+        check_port_is_free("raft_listen", address)
     if config.has_client_port:
-        _check_port_is_free("client_listen", config.client_listen)
+        check_port_is_free("client_listen", config.client_listen)
 
 
 def _log_start(config: Config, data_dir: DataDir) -> None:

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 import re
@@ -20,25 +19,28 @@ from typing import NamedTuple
 
 import psutil
 
-from danube_raft.config import MIB, Config, split_listen_address
+from danube_raft.config import MIB, Config
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import check_can_start_empty
-from danube_raft.errors import Fatal, PortInUse
+from danube_raft.errors import Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport
-from danube_raft.net import bind_tcp_socket, lookup
+from danube_raft.net import lookup
+from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.bootstrap.conversion import forecast
 from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
 from danube_raft.node.certificate_check import find_certificate_obstacles
 from danube_raft.node.key_delivery.channel import NotListening, connect
 from danube_raft.node.memory_budget import IDLE_BYTES, OVERHEAD_BYTES, apply_limit_setting
-from danube_raft.node.start import check_prerequisites, resolve_config
+from danube_raft.node.start import check_port_is_free, check_prerequisites, resolve_config
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory
-from danube_raft.node.system.syscall_filter import check_unit_syscall_filter
+from danube_raft.node.system.syscall_filter import check_syscall_filter, check_unit_syscall_filter
 from danube_raft.node.transport.client_port import resolve_listen_address
+from danube_raft.storage import store_migration
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
 from danube_raft.storage.etcd_fence import DATABASE, has_etcd_data
+from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.ownership import user_name
 
 
@@ -84,14 +86,18 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "",
         config = resolve_config(config, umask=0o077)
     with guard():
         check_prerequisites(config)
+        # Another key file may be a pipe, which can be read only once.
+        if config.has_key_delivery:
+            read_cluster_keys(config)
     occupant, report = _find_occupant(data_dir), None
     with guard():
         _check_permissions(data_dir, findings)
     with guard():
         report = _check_layout(config, data_dir, occupant, Path(wal_dir) if wal_dir else None, findings)
     _check_listeners(config, occupant, findings)
-    if occupant is not None:
-        with guard():
+    with guard():
+        check_syscall_filter()
+        if occupant is not None:
             check_unit_syscall_filter(occupant.pid)
     with guard():
         _check_certificates(config, report, client_certificate, findings)
@@ -155,6 +161,8 @@ def _check_layout(
     """Return the report on etcd's files, if a start would convert them. Raises Fatal."""
     subject = f"data directory: {data_dir.path}"
     if data_dir.needs_conversion() and has_etcd_data(data_dir.member_dir):
+        with findings.guard(), convert_os_errors(data_dir.path, "read"):
+            store_migration.check_etcd_data_is_current(data_dir)
         report = forecast.read_report(data_dir.member_dir, wal_dir)
         state = "stopped" if occupant is None else "running"
         findings.facts.append(f"{subject} holds member {report.label} of etcd, which is {state}")
@@ -194,27 +202,19 @@ def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findi
         for url in config.parse_etcd_urls(name):
             if not url.is_unix:
                 listeners.append((name, url.address))
-            elif not os.access(Path(url.address).parent, os.W_OK | os.X_OK):
+            elif not os.access(Path(url.address).parent, os.W_OK | os.X_OK, effective_ids=True):
                 findings.obstacles.append(
                     f"cannot create the socket {url.address} ({name}): let this user write to its directory"
                 )
     for name, address in dict.fromkeys(listeners):
-        with findings.guard():
-            _check_can_bind(name, address, occupant)
+        try:
+            check_port_is_free(name, address, lambda port: occupant is not None and occupant.may_listen_on(port))
+        except Fatal as error:
+            findings.obstacles.append(
+                f"{error.message}. Specify an address of this host, and a port that is free or that the etcd of this "
+                "data directory uses"
+            )
     findings.facts.append(f"listen addresses: {', '.join(dict.fromkeys(address for _, address in listeners))}")
-
-
-def _check_can_bind(setting_name: str, address: str, occupant: _Occupant | None) -> None:
-    host, port = split_listen_address(setting_name, address)
-    try:
-        bind_tcp_socket(host, port).close()
-    except OSError as error:
-        remedy = "specify an address of this host, and a port that this user may bind"
-        if error.errno == errno.EADDRINUSE:
-            if occupant is not None and occupant.may_listen_on(port):
-                return
-            remedy = "its process does not run on this data directory, so correct the flags or free the port"
-        raise PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}; {remedy}") from None
 
 
 def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | None, findings: Findings) -> None:
@@ -232,7 +232,7 @@ def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | 
     findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")
 
 
-# ---------------------------------------------------------------- certificates and memory
+# ---------------------------------------------------------------- certificates
 
 
 def _check_certificates(config: Config, report: MemberDirReport | None, client_file: str, findings: Findings) -> None:
@@ -243,6 +243,9 @@ def _check_certificates(config: Config, report: MemberDirReport | None, client_f
     findings.facts.append(f"certificates: {', '.join(dict.fromkeys(filter(None, paths))) or 'none'}")
     if config.etcd_client_ca_file and not client_file:
         findings.warnings.append("no certificate of a client was checked: pass each kind with --check=CLIENT_CERT")
+
+
+# ---------------------------------------------------------------- memory
 
 
 def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Findings) -> MemoryLimit | None:

@@ -200,10 +200,21 @@ class ConvertedDir(DataDir):
         """Raise ConfigInvalid if this user cannot change what a start changes. Needs no lock."""
         with self._convert_errors("write to it"):
             top_dir = next(path for path in (self.path, *self.path.parents) if exists(path))
-            fenced_dirs = (self.member_dir, self.member_dir / "snap", self.member_dir / "wal")
-            for path in (top_dir, self.path / "lock", *fenced_dirs, self.staging_dir.path, self.store.path):
-                mode = os.W_OK | (os.X_OK if is_directory(path) else 0)
-                if exists(path) and not os.access(path, mode):
+            directories = [top_dir, self.path / RUN_DIR]
+            if not store_migration.has_old_fence(self.path):
+                member_dir = self.member_dir
+                directories += (
+                    member_dir,
+                    member_dir / "snap",
+                    member_dir / "wal",
+                    self.staging_dir.path,
+                    self.store.path,
+                )
+            for path in filter(exists, (*directories, self.path / "lock")):
+                if is_directory(path) != (path in directories):
+                    code = errno.EISDIR if is_directory(path) else errno.ENOTDIR
+                    raise ConfigInvalid(f"cannot use {path}: {os.strerror(code)}; move it away")
+                if not os.access(path, os.W_OK | (os.X_OK if path in directories else 0), effective_ids=True):
                     code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
                     raise OSError(code, f"{os.strerror(code)}: {path}", path)
 

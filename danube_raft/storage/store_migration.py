@@ -149,7 +149,8 @@ def _has_store(member_dir: Path) -> bool:
     return is_directory(member_dir / MEMBER_STORE_DIR) or is_directory(member_dir / STAGING_DIR)
 
 
-def _retire_store_beside_etcd_data(data_dir: DataDir) -> None:
+def check_etcd_data_is_current(data_dir: DataDir) -> None:
+    """Raise ConfigInvalid if a store beside etcd's data may be newer than that data. Changes nothing."""
     path = data_dir.path
     if is_directory(path / _KEPT_MEMBER) and (path / _KEPT_MEMBER).samefile(path / MEMBER_DIR):
         raise ConfigInvalid(
@@ -162,6 +163,11 @@ def _retire_store_beside_etcd_data(data_dir: DataDir) -> None:
             f"data_dir = {str(path)!r} holds both a store and the data of etcd, and either may be the current one. To "
             f"keep the store, move {MEMBER_DIR} out of the directory. To convert etcd's data, move everything else out"
         )
+
+
+def _retire_store_beside_etcd_data(data_dir: DataDir) -> None:
+    path = data_dir.path
+    check_etcd_data_is_current(data_dir)
     remove_tree(path / STAGING_DIR)
     has_store = exists(path / FENCED_MARKER) or exists(path / COLLECTED_DIR / FENCED_MARKER) or not data_dir.is_new()
     if is_directory(path / _KEPT_MEMBER) and (has_store or _has_store(path / _KEPT_MEMBER)):

@@ -15,7 +15,7 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.start import _check_port_is_free, ensure_cluster, locked_data_dir
+from danube_raft.node.start import check_port_is_free, ensure_cluster, locked_data_dir
 from danube_raft.offline.verify import verify_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 from danube_raft.storage.recovered_dir import RecoveredDir
@@ -71,7 +71,7 @@ def test_startup_port_check_binds_the_listen_address(monkeypatch, occupied_host,
         socket.create_server((occupied_host, 0), family=family) as occupant,
         nullcontext() if is_free else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
-        _check_port_is_free("raft_listen", f"host1:{occupant.getsockname()[1]}")
+        check_port_is_free("raft_listen", f"host1:{occupant.getsockname()[1]}")
 
 
 def create_files(directory, *names):

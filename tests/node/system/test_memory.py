@@ -104,3 +104,12 @@ def test_kernel_file_with_invalid_utf8_is_parsed(tmp_path):
     """The kernel truncates a process name, even in the middle of a character."""
     (tmp_path / "status").write_bytes(b"Name:\tgr\xc3\nVmRSS:\t  12 kB\n")
     assert read_counters(tmp_path / "status") == {"VmRSS": 12}
+
+
+def test_limit_of_another_process_comes_from_its_cgroup(tmp_path):
+    make_system(tmp_path, "0::/shell", [("/", "v2", "cgroup2", "rw")])
+    write_v2_cgroup(tmp_path / "v2/etcd.service", 10_000, 9_000)
+    write_files(tmp_path / "proc/1", {"cgroup": "0::/etcd.service"})
+    assert SystemMemory(tmp_path / "proc", pid=1).read_limit() == MemoryLimit(10_000, "cgroup", 1_000)
+    write_files(tmp_path / "proc/1", {"cgroup": "0::/../etcd.service"})
+    assert not SystemMemory(tmp_path / "proc", pid=1).has_cgroup

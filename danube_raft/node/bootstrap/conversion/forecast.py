@@ -6,6 +6,7 @@ values, and under a cap that leaves etcd half of the free memory.
 
 from __future__ import annotations
 
+import gc
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -121,6 +122,7 @@ def _confirm(read: Callable[[], _Result], is_conclusive: Callable[[_Result], boo
         with suppress(Fatal):
             if is_conclusive(result := read()):
                 return result
+        gc.collect()
     return read()
 
 

@@ -1,0 +1,61 @@
+"""The steps of the check that need no running etcd. `tests/etcd_command/test_check.py` runs the command."""
+
+import resource
+from dataclasses import replace
+
+import pytest
+from etcd_raft_model import ClusterModel
+from other_user import as_user, needs_root, public_directory
+from ports import free_ports
+
+from danube_raft.config import MIB, Config
+from danube_raft.node import swap_check
+from danube_raft.node.bootstrap.conversion import forecast
+from danube_raft.node.swap_check import Findings, check_swap
+from danube_raft.node.system.memory import MemoryLimit
+
+
+def check(data_dir, **settings):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    config = Config(data_dir=str(data_dir), raft_listen=address, client_listen="local", convert_etcd_data=True)
+    check_swap(replace(config, **settings), findings := Findings())
+    return findings
+
+
+@pytest.fixture
+def etcd_dir(tmp_path, monkeypatch):
+    """A modelled member. The host names of its peers are not looked up."""
+    monkeypatch.setattr(swap_check, "_check_peers", lambda *_: None)
+    model = ClusterModel(1)
+    model.run(20)
+    model.write_member_dir(1, tmp_path / "member")
+    return tmp_path
+
+
+def test_data_is_read_within_half_of_the_free_memory(etcd_dir, monkeypatch):
+    monkeypatch.setattr(forecast, "read_memory_limit", lambda: MemoryLimit(1 << 40, "RAM", 400 * MIB))
+    monkeypatch.setattr(forecast, "measure_etcd_file", lambda *_: bytes(300 * MIB))
+    limits = resource.getrlimit(resource.RLIMIT_DATA)
+    (obstacle,) = check(etcd_dir).obstacles
+    assert "cannot measure etcd's data within 200 MiB" in obstacle
+    assert resource.getrlimit(resource.RLIMIT_DATA) == limits
+
+
+@pytest.mark.parametrize(
+    ("names", "text"), [(("run",), "Not a directory"), (("identity.json", "log"), "both a store and the data of etcd")]
+)
+def test_files_in_the_way_of_the_conversion_are_obstacles(etcd_dir, names, text):
+    for name in names:
+        (etcd_dir / name).touch()
+    assert any(text in obstacle for obstacle in check(etcd_dir).obstacles)
+
+
+@needs_root
+def test_directory_of_another_user_is_an_obstacle_with_a_warning():
+    with public_directory() as directory:
+        assert check(directory).obstacles == []
+        with as_user():
+            findings = check(directory)
+        assert list(directory.iterdir()) == []
+    assert "chown -R nobody" in findings.obstacles[0]
+    assert "run the check as the user that runs etcd" in findings.warnings[0]
