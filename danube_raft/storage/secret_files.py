@@ -1,11 +1,13 @@
 """Restores the mode of the secret files that a node has created in its data directory.
 
 Operators run `chmod -R 777` on a volume, and Kubernetes opens a volume to the pod's `fsGroup`. etcd starts after both,
-so the node repairs its files and warns. A link, or a file that a setting names, is the operator's and is never changed.
+so the node repairs its files and warns. A file behind a link, or that a setting names, is the operator's and
+is never changed.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterable
@@ -28,12 +30,15 @@ def repair_secret_files(data_dir: Path, supplied_paths: Iterable[str]) -> list[s
     The caller holds the directory's lock. `supplied_paths` are the paths in the node's settings.
     """
     supplied_files = set(map(os.path.realpath, supplied_paths))
-    warnings = []
+    real_dir, warnings = Path(os.path.realpath(data_dir)), []
     for path in (path for pattern in _SECRET_FILE_PATTERNS for path in sorted(data_dir.glob(pattern))):
+        real_path = real_dir / path.relative_to(data_dir)
+        if os.path.realpath(path) != str(real_path) or str(real_path) in supplied_files:
+            continue
         try:
             mode = path.lstat().st_mode
-            if stat.S_ISREG(mode) and mode & 0o077 and os.path.realpath(path) not in supplied_files:
-                _restrict_file(path)
+            if stat.S_ISREG(mode) and mode & 0o077:
+                _restrict_file(path, real_path)
                 warnings.append(
                     f"secret file {path} was accessible to other users (mode {stat.S_IMODE(mode):04o}): changed its "
                     "mode to 0600. Rotate the secret if an untrusted user could read it"
@@ -43,9 +48,12 @@ def repair_secret_files(data_dir: Path, supplied_paths: Iterable[str]) -> list[s
     return warnings
 
 
-def _restrict_file(path: Path) -> None:
-    # Another user may be able to write to the directory, and to replace the file with a link.
-    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+def _restrict_file(path: Path, real_path: Path) -> None:
+    # Another user may have replaced the file with a pipe, or any part of its path with a link.
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        opened_path = Path(f"/proc/self/fd/{file.fileno()}").readlink()
+        if opened_path != real_path or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            raise OSError(errno.ESTALE, "the file was replaced")
         try:
             os.fchmod(file.fileno(), 0o600)
         except PermissionError:

@@ -12,7 +12,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.start import locked_data_dir
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
-from danube_raft.storage.secret_files import repair_secret_files
+from danube_raft.storage.secret_files import _restrict_file, repair_secret_files
 from danube_raft.wire.credentials import ClusterKey
 
 KEYS = (ClusterKey(bytes(range(32)), bytes(32)),)
@@ -113,3 +113,29 @@ def test_target_of_a_link_keeps_its_mode_and_its_check(tmp_path):
     assert mode_of("supplied") == 0o644
     with pytest.raises(ConfigInvalid, match="accessible to all users"):
         read_delivered_keys(tmp_path)
+
+
+def test_file_in_a_linked_directory_keeps_its_mode():
+    create_files(0o640)
+    Path("fixtures").rename("supplied")
+    Path("fixtures").symlink_to("supplied")
+    assert len(repair_secret_files(Path(), ())) == len(SECRET_FILES) - 1
+    assert mode_of("supplied/client/key.pem") == 0o640
+
+
+def test_linked_data_directory_is_repaired():
+    create_files(0o640)
+    Path("link").symlink_to(".")
+    assert len(repair_secret_files(Path("link"), ())) == len(SECRET_FILES)
+    assert set(map(mode_of, SECRET_FILES)) == {0o600}
+
+
+def test_file_that_was_replaced_after_its_inspection_keeps_its_mode(tmp_path):
+    create_files(0o640)
+    Path("link").symlink_to("fixtures")
+    os.mkfifo("pipe")
+    for name in ("link/client/key.pem", "pipe"):
+        Path(name).chmod(0o640)
+        with pytest.raises(OSError, match="was replaced"):
+            _restrict_file(Path(name), tmp_path.resolve() / name)
+        assert mode_of(name) == 0o640
