@@ -6,7 +6,7 @@ import ssl
 
 from danube_raft.config import x509
 
-_SELF_SIGNED, _INVALID_PURPOSE = 18, 26
+NOT_YET_VALID_CODE, _SELF_SIGNED, _INVALID_PURPOSE = 9, 18, 26
 UNKNOWN_ISSUER_CODES = (2, 7, _SELF_SIGNED, 19, 20, 21)
 """OpenSSL's X509_V_ERR_… codes for a chain that leads to no trusted CA."""
 
@@ -15,7 +15,7 @@ SMALL_CA_KEY_REMEDY = "replace the CA with a CA whose RSA key has at least 2048 
 _WEAK_DIGEST_REMEDY = "it or an intermediate CA is signed with SHA-1 or MD5, so reissue that certificate with SHA-256"
 _INVALID_CA_REMEDY = "reissue the CA with basicConstraints CA:TRUE and the keyUsage keyCertSign"
 _REMEDY_BY_CODE = {
-    9: "correct this host's clock, or wait until the certificate and its CAs are valid",
+    NOT_YET_VALID_CODE: "correct this host's clock, or wait until the certificate and its CAs are valid",
     10: "renew it, or its CA if that has expired",
     24: _INVALID_CA_REMEDY,
     32: _INVALID_CA_REMEDY,

@@ -1,6 +1,6 @@
 """The TLS context of the etcd port and of key delivery: its certificate, its CAs, and the text of a rejection.
 
-Only OpenSSL verifies certificates. This module adds two things that the `ssl` module lacks, and both need the chain
+Only OpenSSL verifies a chain. This module adds two things that the `ssl` module lacks, and both need the chain
 that the other end presents, which is read from the handshake just before OpenSSL verifies it:
 
 - A rejection names the certificate and the remedy.

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from danube_raft.config import Config, x509
 from danube_raft.config.addresses import certificate_name
 from danube_raft.config.certificate_faults import (
+    NOT_YET_VALID_CODE,
     SMALL_CA_KEY_REMEDY,
     UNKNOWN_ISSUER_CODES,
     describe_load_error,
@@ -97,7 +98,8 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         is_foreign = error.verify_code in UNKNOWN_ISSUER_CODES and not names_trusted_issuer(
             x509.parse_certificates(chain), verifier.cas
         )
-        yield f": {error.verify_message}", not is_foreign
+        # A certificate becomes valid by waiting, and the peers have their own clocks.
+        yield f": {error.verify_message}", not is_foreign and error.verify_code != NOT_YET_VALID_CODE
         if is_foreign and config.raft_ca_file != path:
             # The peers may trust a CA that this node does not. The other faults would remain.
             yield from _list_peer_faults(replace(config, raft_ca_file=path), path, is_listener)

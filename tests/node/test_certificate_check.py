@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 from certificate_kinds import KINDS, LEAF, Kind, create_kind
-from peer_ca import EXPIRED, PeerCa
+from peer_ca import EXPIRED, FUTURE, PeerCa
 from ports import free_ports
 from real_etcd_versions import etcd_program
 from real_node import WAIT_S, until
@@ -188,6 +188,11 @@ def test_settings_that_peers_may_not_share_only_warn(tmp_path, ca, caplog):
     assert "not in raft_allowed_cns" in caplog.text
     expired = Config(**ca.issue("foreign", validity=EXPIRED) | {"raft_ca_file": other_ca_file})
     assert "renew it" in certain_messages(expired)
+
+
+def test_certificate_that_is_not_yet_valid_only_warns(ca, caplog):
+    check_certificates(Config(**ca.issue("early", validity=FUTURE), raft_listen="127.0.0.1:1"), needs_peers=True)
+    assert "correct this host's clock" in caplog.text
 
 
 def test_client_certificate_is_checked_against_the_port_policy(ca, port_settings):
