@@ -29,10 +29,12 @@ def check_syscall_filter() -> None:
     if not read_counters(Path("/proc/self/status")).get("Seccomp"):
         return
     with suppress(OSError):
+        # musl implements these calls only for threads, as libzmq uses them. It fails here, which skips the probe.
+        policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
         if not (pid := os.fork()):
             try:
                 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-                os.sched_setscheduler(0, os.sched_getscheduler(0), os.sched_getparam(0))
+                os.sched_setscheduler(0, policy, parameters)
                 os._exit(0)
             finally:
                 os._exit(1)
