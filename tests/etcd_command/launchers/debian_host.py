@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
+import pytest
 from optional_tools import CACHE_DIR, require_cached_tool, require_tool
 from real_node import until
 
@@ -123,7 +124,10 @@ def _boot(name, directory, network):
 @contextmanager
 def boot_hosts(directory, count):
     """Boot the hosts `host1`, `host2` and so on."""
+    if os.geteuid() != 0:
+        pytest.skip("containers need root")
     require_tool("systemd-nspawn")
+    require_tool("ip")
     require_cached_tool("Debian's root", "launchers/debian", INSTALL_SCRIPT)
     require_cached_tool("the package's wheel", "launchers/wheels", INSTALL_SCRIPT)
     network = f"danube-raft-{os.getpid()}"
