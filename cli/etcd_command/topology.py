@@ -82,7 +82,7 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
         seeds = list(filter(is_address, seeds))[:MAX_SEEDS]
     return {
         "member_name": name,
-        "raft_listen": ",".join(map(_bind_address, listen_urls)),
+        "raft_listen": ",".join(_bind_address(url, listen_urls) for url in listen_urls),
         "raft_advertise": own_address,
         "etcd_peer_urls": own_urls,
         "seed_nodes": seeds if other_addresses else [],
@@ -117,9 +117,10 @@ def _may_receive(listen_urls: tuple[Url, ...], address: str) -> bool:
     return not hosts.isdisjoint((host, *WILDCARD_HOSTS)) if is_ip_address(address) else bool(hosts)
 
 
-def _bind_address(url: Url) -> str:
-    """As in Go, every wildcard stands for all addresses of both IP families."""
-    return f"{'[::]' if url.host in WILDCARD_HOSTS else url.host}:{url.port}"
+def _bind_address(url: Url, listen_urls: tuple[Url, ...]) -> str:
+    """As in Go, a wildcard stands for both IP families, unless another URL needs its port for an IPv6 address."""
+    has_ipv6_url = any(other.host.startswith("[") and other.port == url.port for other in listen_urls)
+    return f"{'[::]' if url.host in WILDCARD_HOSTS and not has_ipv6_url else url.host}:{url.port}"
 
 
 def member_name(options: EtcdOptions) -> str:

@@ -425,3 +425,15 @@ def test_yaml_error_does_not_quote_the_file(tmp_path, line, cause):
     with pytest.raises(ConfigInvalid, match=cause) as raised:
         config_of_file(tmp_path, f"name: a\n{line}\ndata-dir: d\n")
     assert "hunter2" not in raised.value.message
+
+
+@pytest.mark.parametrize(
+    ("urls", "addresses"),
+    [
+        ("http://0.0.0.0:1", "[::]:1"),
+        ("http://0.0.0.0:1,http://[::1]:2", "[::]:1,[::1]:2"),
+        ("http://0.0.0.0:1,http://[::1]:1", "0.0.0.0:1,[::1]:1"),
+    ],
+)
+def test_peer_wildcard_covers_ipv6_unless_another_url_needs_the_port(urls, addresses):
+    assert build_config(read_options(["--name=a", "--listen-peer-urls", urls])).raft_listen == addresses
