@@ -73,7 +73,9 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
             f"{options.origin('initial-advertise-peer-urls')} has no effect, as in etcd, because the member has the "
             f"stored peer URLs {own_urls}. To change them, run `etcdctl member update`"
         )
-    other_addresses = stored.other_addresses if any(stored) else [url.address for url in peer_urls]
+    other_addresses = list(stored.other_addresses)
+    if not stored.peer_urls:
+        other_addresses += [url.address for url in peer_urls]
     seeds = [own_address]
     for address in other_addresses:
         if normalize_address(address) not in map(normalize_address, seeds):
@@ -104,7 +106,7 @@ def _choose_own_address(
         address = peer_url_address(urls[0])
         has_moved = not is_at_old_address or _may_receive(listen_urls, address)
         return address if has_moved else stored.raft_address, ",".join(urls)
-    # A node stores no URLs until it has received the converted data.
+    # A node stores no URLs until it has received the converted data, or after it has lost its log.
     if is_at_old_address and stored.other_addresses and advertised_urls[0].address != stored.raft_address:
         return stored.raft_address, f"{listen_urls[0].scheme}://{stored.raft_address.replace('%', '%25')}"
     return advertised_urls[0].address, _join(advertised_urls)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from danube_raft.config.peer_urls import first_peer_address, has_peer_url
 from danube_raft.errors import DiskFailed, Fatal
-from danube_raft.node.rejoin import read_newest_configuration
+from danube_raft.node.rejoin import read_bootstrap_configuration, read_logged_configuration
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
 from danube_raft.storage.files import convert_os_errors
@@ -40,6 +40,9 @@ def read_stored_addresses(path: str | Path) -> StoredAddresses:
         return StoredAddresses()
     with convert_os_errors(store.path, "read"):
         configuration = _read_configuration_in_child(store)
+    if not configuration.members:
+        # The log may have been lost, and any URL updated since the bootstrap. The addresses are only hints.
+        configuration = Configuration(read_bootstrap_configuration(store).members)
     own_ids = (identity.node_id, *identity.replaces)
     own_member = next(filter(None, map(configuration.member, own_ids)), None)
     other_addresses = tuple(
@@ -74,7 +77,7 @@ def _read_configuration_in_child(store: DataDir) -> Configuration:
             if (pid := os.fork()) == 0:
                 exit_code = 1
                 try:
-                    writer.write(pack_configuration(read_newest_configuration(store)))
+                    writer.write(pack_configuration(read_logged_configuration(store)))
                     exit_code = 0
                 except Fatal as error:
                     writer.write(error.message.encode(errors="replace"))

@@ -1,7 +1,7 @@
 """Forecasts whether a node will start in the place of an etcd that may still be running (`danube-raft-etcd --check`).
 
 - It follows the steps of `start.py`, and calls their `check_…` functions. A rule of the start belongs there.
-- It changes nothing: it creates no file, listens on no port, and holds no lock beyond an instant.
+- It changes nothing: it leaves no file, listens on no port, and holds no lock beyond an instant.
 - A failed step is recorded, and the steps that do not depend on it still run.
 - What the running etcd holds is no obstacle: its lock, its ports and its memory.
 """

@@ -1,6 +1,7 @@
 """Set-ups in which a real etcd is healthy although its flags are stale, missing or oddly spelled, and moves."""
 
 import os
+import shutil
 import signal
 
 import psutil
@@ -87,6 +88,19 @@ def test_stored_urls_win_over_stale_and_missing_flags(tmp_path, version, scheme)
         restart(hosts[1], *DANUBE_RAFT)
         assert_healthy(hosts)
         assert [resolve_addresses(host) for host in hosts] == [(host.peer_url, 2) for host in hosts]
+
+
+def test_flags_win_over_the_bootstrap_addresses_after_the_log_is_lost(tmp_path):
+    with create_hosts(tmp_path, 2) as hosts:
+        hosts.run(*DANUBE_RAFT)
+    host = hosts[0]
+    old_url = host.peer_url
+    new_url, other_url = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    host.flags["listen-peer-urls"] = host.flags["initial-advertise-peer-urls"] = new_url
+    host.flags["initial-cluster"] = f"{host.name}={new_url},other={other_url}"
+    assert resolve_addresses(host) == (old_url, 2)
+    shutil.rmtree(host.data_dir / "member/danube-raft/log")
+    assert resolve_addresses(host) == (new_url, 3)
 
 
 @pytest.mark.nightly
