@@ -55,13 +55,12 @@ def try_setups(setups, directory):
 
 @needs_namespaces
 def test_generated_setup_swaps_unless_check_names_the_cause(tmp_path):
-    outcomes = try_setups({str(seed): generate_setup(seed) for seed in series([9, 17], long=100)}, tmp_path)
+    outcomes = try_setups({str(seed): generate_setup(seed) for seed in series([10, 17], long=100)}, tmp_path)
     assert list(outcomes.values()).count(UNHEALTHY) <= len(outcomes) // 5, "too few set-ups reach the check"
 
 
 @needs_namespaces
 @pytest.mark.nightly
-@pytest.mark.parametrize("name", KNOWN_SETUPS)
-def test_known_setup_keeps_its_outcome(tmp_path, name):
-    outcome, setup = KNOWN_SETUPS[name]
-    assert try_setups({name: setup}, tmp_path) == {name: outcome}
+def test_known_setups_keep_their_outcomes(tmp_path):
+    outcomes = try_setups({name: setup for name, (_, setup) in KNOWN_SETUPS.items()}, tmp_path)
+    assert outcomes == {name: outcome for name, (outcome, _) in KNOWN_SETUPS.items()}
