@@ -117,7 +117,7 @@ def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterato
     machine, unsupported = etcd_file.machine, etcd_file.unsupported
     if unsupported:
         yield ConfigInvalid(
-            f"etcd holds {len(unsupported)} items that danube-raft cannot store: "
+            f"danube-raft cannot store {len(unsupported)} of etcd's items: "
             f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. Remove them while etcd runs"
         )
     if machine.users.accounts.is_enabled and task.exposed_member_name:
