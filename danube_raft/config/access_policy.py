@@ -23,5 +23,7 @@ class AccessPolicy(NamedTuple):
     requires_credentials_for_metrics: bool
     rejects_certificate_users_in_gateway: bool
     """Whether, with authentication enabled, the JSON gateway rejects a caller whose certificate names a user."""
+    shows_status_to_any_certificate: bool
+    """Whether a verified certificate that names no user may read the status, the members and the alarms."""
     uses_last_common_name: bool
     """Whether the last of a certificate's common names is the user."""

@@ -521,6 +521,7 @@ class Config:
             accepts_password_without_certificate=not is_like_etcd and bool(self.etcd_client_ca_file),
             requires_credentials_for_metrics=not is_like_etcd,
             rejects_certificate_users_in_gateway=is_like_etcd and self.etcd_certificate_users,
+            shows_status_to_any_certificate=is_like_etcd,
             uses_last_common_name=is_like_etcd,
         )
 

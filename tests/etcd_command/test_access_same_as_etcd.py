@@ -268,16 +268,8 @@ def test_client_cert_auth_with_mixed_urls_and_peer_certificates(ca, tmp_path_fac
             if (client[3], request[0]) != ("json", "Maintenance/Hash")  # It has no JSON path.
             and (is_admitted := ours.is_admitted(*client, *request)) != etcd.is_admitted(*client, *request)
         ]
-        # Only etcd admits a certificate that names no user.
-        assert differences == [
-            ("https", "stranger", None, "grpc", *request, False)
-            for request in (
-                ("Lease/LeaseGrant", {"TTL": 600}),
-                ("Cluster/MemberList", {}),
-                ("Maintenance/Status", {}),
-                ("Maintenance/Alarm", {}),
-            )
-        ]
+        # Only etcd grants a lease to a certificate that names no user.
+        assert differences == [("https", "stranger", None, "grpc", "Lease/LeaseGrant", {"TTL": 600}, False)]
 
 
 def test_allowed_hostname_rejects_other_certificates(ca, tmp_path_factory):

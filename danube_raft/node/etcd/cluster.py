@@ -22,6 +22,7 @@ from danube_raft.node.etcd.maintenance import read_status_as_admin
 from danube_raft.node.etcd.records import HEADER_IDS, EtcdError, server_error, with_header
 from danube_raft.node.etcd.service import (
     NODE_REQUEST_TIMEOUT_MS,
+    OBSERVER,
     Client,
     NodeRequest,
     Procedure,
@@ -83,8 +84,8 @@ def _has_lost_member_id(status: NodeStatus, member_id: int) -> bool:
 def list_members(request: Any) -> Procedure:
     """Serve MemberList."""
     if request.linearizable:
-        yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-    return _fill_member_list(messages.MemberListResponse(), (yield from read_status_as_admin()))
+        yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=OBSERVER)
+    return _fill_member_list(messages.MemberListResponse(), (yield from read_status_as_admin(OBSERVER)))
 
 
 class _MemberChange:

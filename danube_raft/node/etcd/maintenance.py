@@ -11,7 +11,14 @@ from danube_raft.node.alarms import find_alarms, to_member_id
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive_or_none
 from danube_raft.node.etcd.records import server_error, with_header
-from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NodeRequest, Procedure, parse_status, require_admin
+from danube_raft.node.etcd.service import (
+    INTERNAL_SUPERUSER,
+    OBSERVER,
+    NodeRequest,
+    Procedure,
+    parse_status,
+    require_admin,
+)
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_NODE_ID, REPLY_RESULT, REPLY_TERM, STALE, WireReply
@@ -28,9 +35,9 @@ EMPTY_STORE_HASH: Final = 1
 """The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
-def read_status_as_admin() -> Generator[NodeRequest, WireReply, WireReply]:
+def read_status_as_admin(user: bytes | None = None) -> Generator[NodeRequest, WireReply, WireReply]:
     """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
-    reply = yield NodeRequest(StatusOp())
+    reply = yield NodeRequest(StatusOp(), user=user)
     return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
 
 
@@ -43,7 +50,7 @@ def _require_root() -> Generator[NodeRequest, WireReply, None]:
 
 def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     """Serve Status."""
-    reply = yield from read_status_as_admin()
+    reply = yield from read_status_as_admin(OBSERVER)
     node_status = parse_status(reply)
     db_bytes = max(node_status.get("state_bytes", 0), MIN_REPORTED_DB_BYTES)
     response = messages.StatusResponse(
@@ -93,7 +100,7 @@ def alarm(request: Any) -> Procedure:
         return with_header(response, reply)
     if request.action != ALARM_GET:
         yield from _require_root()
-    reply = yield from read_status_as_admin()
+    reply = yield from read_status_as_admin(OBSERVER)
     if request.action == ALARM_GET:
         for member, kind in active_alarms(reply):
             if request.alarm in (0, _ALARM_TYPES[kind]):

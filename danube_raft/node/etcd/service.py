@@ -84,6 +84,8 @@ class NodeRequest(NamedTuple):
 
 INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
 """The user for the port's own requests. It has unrestricted access."""
+OBSERVER = b"observer"
+"""Stands for `Client.observer` in a request that only reads the status, the members or the alarms."""
 READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
 """After its response, the node has applied every change that was acknowledged before."""
 
@@ -122,6 +124,8 @@ class Client(NamedTuple):
     """Whether `password_error` is the reason why the client has no credentials."""
     retry_until: float = 0.0
     """In a call of the Auth service: the monotonic time after which it no longer retries."""
+    observer: bytes | None = None
+    """Replaces `user` in the requests that name `OBSERVER`."""
 
     def user_for_watch(self, is_resumed: bool) -> bytes:
         """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
@@ -300,6 +304,8 @@ class Execution:
         elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
             timeout_ms = self._timeout_ms
         link = self._client.link
+        if user is OBSERVER:
+            user = self._client.observer
         request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
         self._last_op_name, self._request_id = op_name, request_id
         if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):

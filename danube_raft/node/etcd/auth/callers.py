@@ -18,7 +18,7 @@ from typing import Final
 from danube_raft.grpc.exchange import Caller, Exchange
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.records import gateway_certificate_error, plaintext_credentials_error
-from danube_raft.node.etcd.service import Client
+from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client
 from danube_raft.node.handler import Credentials, pack_caller
 
 MAX_CACHED_CLIENTS: Final = 1_000
@@ -84,4 +84,5 @@ class Callers:
         credentials = Credentials(has_open_access, b"" if is_token_ignored else token, name.encode())
         user = pack_caller(credentials.pack(), caller.host.encode())
         password_error = None if accepts_passwords else plaintext_credentials_error
-        return Client(self._link, user, credentials, caller.host, password_error, is_token_ignored)
+        observer = INTERNAL_SUPERUSER if name and not token and self.policy.shows_status_to_any_certificate else None
+        return Client(self._link, user, credentials, caller.host, password_error, is_token_ignored, observer=observer)
