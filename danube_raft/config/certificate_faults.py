@@ -6,7 +6,7 @@ import ssl
 
 from danube_raft.config import x509
 
-NOT_YET_VALID_CODE, _SELF_SIGNED, _INVALID_PURPOSE = 9, 18, 26
+NOT_YET_VALID_CODE, EXPIRED_CODE, _SELF_SIGNED, _INVALID_PURPOSE = 9, 10, 18, 26
 UNKNOWN_ISSUER_CODES = (2, 7, _SELF_SIGNED, 19, 20, 21)
 """OpenSSL's X509_V_ERR_… codes for a chain that leads to no trusted CA."""
 
@@ -16,7 +16,7 @@ _WEAK_DIGEST_REMEDY = "it or an intermediate CA is signed with SHA-1 or MD5, so 
 _INVALID_CA_REMEDY = "reissue the CA with basicConstraints CA:TRUE and the keyUsage keyCertSign"
 _REMEDY_BY_CODE = {
     NOT_YET_VALID_CODE: "correct this host's clock, or wait until the certificate and its CAs are valid",
-    10: "renew it, or its CA if that has expired",
+    EXPIRED_CODE: "renew it, or its CA if that has expired",
     24: _INVALID_CA_REMEDY,
     32: _INVALID_CA_REMEDY,
     34: "reissue it or its CA without that extension",

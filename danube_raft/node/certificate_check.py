@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from danube_raft.config import Config, x509
 from danube_raft.config.addresses import certificate_name
 from danube_raft.config.certificate_faults import (
+    EXPIRED_CODE,
     NOT_YET_VALID_CODE,
     SMALL_CA_KEY_REMEDY,
     UNKNOWN_ISSUER_CODES,
@@ -43,6 +44,8 @@ class CertificateObstacle(NamedTuple):
     """Names the file, the cause and the remedy."""
     is_certain: bool = True
     """False if the outcome depends on the settings of another host, so that the obstacle is only a warning."""
+    is_expired: bool = False
+    """A starting node waits for the renewal of its peer certificate, because it reloads the file."""
 
 
 def find_certificate_obstacles(
@@ -65,12 +68,14 @@ def find_certificate_obstacles(
 
 
 def check_certificates(config: Config, *, needs_peers: bool) -> None:
-    """Raise ConfigInvalid for the certain obstacles, and log the others."""
-    obstacles = find_certificate_obstacles(config, has_peers=needs_peers)
-    for message, is_certain in obstacles:
-        if not is_certain:
-            log.warning("%s", message)
-    if messages := [message for message, is_certain in obstacles if is_certain]:
+    """Raise ConfigInvalid for the certain obstacles that no renewal removes, and log the others."""
+    messages = []
+    for obstacle in find_certificate_obstacles(config, has_peers=needs_peers):
+        if obstacle.is_certain and not obstacle.is_expired:
+            messages.append(obstacle.message)
+        else:
+            log.warning("%s", obstacle.message)
+    if messages:
         raise ConfigInvalid(". ".join(messages))
 
 
@@ -80,13 +85,13 @@ def _check_peer_certificates(config: Config, has_peers: bool) -> Iterator[Certif
     for is_listener in (True, False):
         setting = f"{own_certificate_prefix(config, is_listener=is_listener)}_cert_file"
         path = getattr(config, setting)
-        for cause, is_certain in _list_peer_faults(config, path, is_listener):
+        for cause, is_certain, is_expired in _list_peer_faults(config, path, is_listener):
             verb = "reject" if is_certain else "with this node's settings reject"
-            yield CertificateObstacle(f"peers {verb} {setting} = {path!r}{cause}", is_certain and has_peers)
+            yield CertificateObstacle(f"peers {verb} {setting} = {path!r}{cause}", is_certain and has_peers, is_expired)
 
 
-def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[tuple[str, bool]]:
-    """Yield each cause for which a peer rejects the certificate of one role, and whether it is certain."""
+def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[CertificateObstacle]:
+    """Yield each cause for which a peer rejects the certificate of one role."""
     chain = x509.split_pem(Path(path).read_bytes())
     verifier = build_peer_context(config, is_listener=not is_listener)
     owner = build_peer_context(config, is_listener=is_listener)
@@ -99,19 +104,20 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
             x509.parse_certificates(chain), verifier.cas
         )
         # A certificate becomes valid by waiting, and the peers have their own clocks.
-        yield f": {error.verify_message}", not is_foreign and error.verify_code != NOT_YET_VALID_CODE
+        is_certain = not is_foreign and error.verify_code != NOT_YET_VALID_CODE
+        yield CertificateObstacle(f": {error.verify_message}", is_certain, error.verify_code == EXPIRED_CODE)
         if is_foreign and config.raft_ca_file != path:
             # The peers may trust a CA that this node does not. The other faults would remain.
             yield from _list_peer_faults(replace(config, raft_ca_file=path), path, is_listener)
         return
     except ssl.SSLError as error:
-        yield f": {_describe_handshake_error(error)}", True
+        yield CertificateObstacle(f": {_describe_handshake_error(error)}")
         return
     session = client if is_listener else server
     if is_listener and (mismatch := describe_host_mismatch(session, certificate_name(config.raft_address))):
-        yield f", {mismatch}", True
+        yield CertificateObstacle(f", {mismatch}")
     if rejection := describe_rejection(config, session):
-        yield f", {rejection}", False
+        yield CertificateObstacle(f", {rejection}", is_certain=False)
 
 
 def _check_port(config: Config, client_cert_file: str, client_key_file: str) -> Iterator[CertificateObstacle]:

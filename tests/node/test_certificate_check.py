@@ -107,7 +107,7 @@ def assert_cause(text, cause):
 
 
 def certain_messages(*arguments):
-    return "".join(message for message, is_certain in find_certificate_obstacles(*arguments) if is_certain)
+    return "".join(item.message for item in find_certificate_obstacles(*arguments) if item.is_certain)
 
 
 @pytest.mark.parametrize("version", [pytest.param("TLS1.2", marks=pytest.mark.nightly), "TLS1.3"])
@@ -224,10 +224,10 @@ def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
 
 @pytest.mark.process
 def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
-    settings = ca.issue("expired", validity=EXPIRED)
+    settings = ca.issue("unusable", extension="extendedKeyUsage=codeSigning")
     own, other, client = (f"127.0.0.1:{port}" for port in free_ports(3))
     settings |= {"raft_listen": own, "client_listen": client, "threads": True}
-    with pytest.raises(ConfigInvalid, match=r"peers reject raft_cert_file = .*expired.*renew it"):
+    with pytest.raises(ConfigInvalid, match=r"peers reject raft_cert_file = .*extendedKeyUsage"):
         Node(data_dir=str(tmp_path / "first"), seed_nodes=(own, other), **settings).start()
     # At the first start, the node is alone. At the second, it has the key.
     with Node(data_dir=str(tmp_path / "single"), **settings):
@@ -238,12 +238,12 @@ def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
 
 def test_bootstrapping_node_with_the_key_only_warns(tmp_path, ca, caplog):
     own, other = (f"127.0.0.1:{port}" for port in free_ports(2))
-    settings = ca.issue("outdated", validity=EXPIRED)
+    settings = ca.issue("signer", extension="extendedKeyUsage=codeSigning")
     config = Config(data_dir=str(tmp_path), raft_listen=own, seed_nodes=(own, other), **settings)
     with locked_data_dir(config, inheritable=False) as data_dir:
         save_delivered_keys(tmp_path, (ClusterKey(b"s" * 32, b"a" * 32),))
         start_key_delivery(config, data_dir, (), tuple, str).close()
-    assert "renew it" in caplog.text
+    assert "extendedKeyUsage" in caplog.text
 
 
 def test_message_callback_ends_with_the_handshake(port_settings):
