@@ -215,7 +215,7 @@ def test_version_1_certificate_serves_a_client_but_names_no_peer(tmp_path, port_
 def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
     certificate, key, _ = create_kind(tmp_path / "files", KINDS["no digitalSignature"])
     config = Config(etcd_listen="127.0.0.1:1", etcd_cert_file=certificate, etcd_key_file=key)
-    ((message, is_certain),) = find_certificate_obstacles(config)
+    ((message, is_certain, _),) = find_certificate_obstacles(config)
     assert "with clients of TLS 1.2" in message
     assert not is_certain
     assert not find_certificate_obstacles(replace(config, tls_min_version="TLS1.3"))
