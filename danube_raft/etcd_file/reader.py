@@ -95,7 +95,7 @@ def read_etcd_file(
 
 
 def measure_etcd_file(file: BoltReader, max_state_bytes: int) -> EtcdFile:
-    """Like `read_etcd_file`, but take no lock and little memory: the values have the right size, not the content."""
+    """Like `read_etcd_file`, without a lock and in little memory: the values keep only their size."""
     return _MachineBuilder(file, max_state_bytes, keeps_values=False).build(limits.FEATURE_LEVEL)
 
 

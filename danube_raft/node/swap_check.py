@@ -141,7 +141,7 @@ def _find_occupant(data_dir: ConvertedDir) -> _Occupant | None:
 
 
 def _find_lock_holder(path: Path) -> int:
-    """The device in /proc/locks differs from that of `stat` on some file systems, so the open files decide."""
+    """On some file systems, /proc/locks and `stat` report different devices, so the open files decide."""
     with suppress(OSError):
         pattern = rf"^\d+: FLOCK +\w+ +WRITE +(\d+) \w+:\w+:{path.stat().st_ino} "
         for pid in re.findall(pattern, Path("/proc/locks").read_text(), re.MULTILINE):

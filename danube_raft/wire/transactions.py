@@ -385,7 +385,7 @@ class _WriteSet:
     """What a branch writes, and which of its parts writes it.
 
     The parts are the branch's own puts, its own deletes, and each nested transaction. Only writes of different parts
-    can conflict, because a nested transaction has been checked by itself, and executes only one of its branches.
+    can conflict, because a nested transaction has been checked separately, and executes only one of its branches.
     """
 
     __slots__ = ("deleted_keys", "deleted_spans", "part_by_counter", "part_by_put_key")

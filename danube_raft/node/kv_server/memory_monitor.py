@@ -6,7 +6,7 @@
 Nodes admit writes independently, so each may have only an eighth of the remaining capacity in flight, or one write. A
 cluster has at most seven nodes. Beyond that window a write gets Overloaded, and at the capacity it gets NoSpace.
 `admission.py` exempts the writes that need no space, and `housekeeping.py` compacts the history of a full store.
-A large write must fit into the window by itself, because every node holds several copies while it replicates it.
+A single large write must fit into the window, because every node holds several copies while it replicates it.
 
 A node reports its capacity to consensus only after it has caught up. Otherwise a node that is too small even to load
 the store would stop the writes of the whole cluster during each of its attempts.

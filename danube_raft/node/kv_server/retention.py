@@ -7,7 +7,7 @@ promise history: `history_retention_ms` and `history_retention_revisions`. A ret
   which the node logs and reports until the retentions cover no compacted revision.
 - Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
   checks is therefore not overtaken, however small the retention.
-- Watches need seconds to deliver a large revision, which may exceed a limit by itself. The limits therefore wait for
+- Watches need seconds to deliver a large revision, which alone may exceed a limit. The limits therefore wait for
   `LARGE_REVISION_GRACE_MS` before they compact it. Deletes do not count, because compacting them frees the space.
 - The oldest retained revision keeps its events, because etcd's clients can read and watch it.
 
