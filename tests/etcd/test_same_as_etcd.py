@@ -17,7 +17,7 @@ from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
 from tests.etcd import differences
 from tests.etcd.calls import call
-from tests.etcd.gateway import post_json
+from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.websocket_client import WebSocket
 
@@ -274,6 +274,12 @@ def etcd(find_executable, tmp_path_factory):
         yield etcd
 
 
+@pytest.fixture
+def live_addresses(cluster, etcd):
+    """One running node of each cluster, because the comparison of etcdctl kills both leaders."""
+    return [next(filter(reported_leader, each.addresses)) for each in (cluster, etcd)]
+
+
 def test_json_responses_match_etcd(cluster, etcd):
     for ours, theirs in zip(send_all_requests(cluster), send_all_requests(etcd), strict=True):
         assert ours == theirs
@@ -318,10 +324,10 @@ def run_websocket_script(address):
         yield [keep_alive.receive() for _ in range(3)]
 
 
-def test_websocket_responses_match_etcd(cluster, etcd):
+def test_websocket_responses_match_etcd(live_addresses):
     ours, theirs = (
-        [re.sub(r"revision': '\d+", "", repr(response)) for response in run_websocket_script(each.addresses[0])]
-        for each in (cluster, etcd)
+        [re.sub(r"revision': '\d+", "", repr(response)) for response in run_websocket_script(address)]
+        for address in live_addresses
     )
     assert ours == theirs
 
@@ -337,11 +343,11 @@ def generate_base64(rng):
 
 
 @pytest.mark.parametrize("seed", series(1, long=10))
-def test_base64_that_etcd_accepts_has_the_same_value(cluster, etcd, seed):
+def test_base64_that_etcd_accepts_has_the_same_value(live_addresses, seed):
     rng = random.Random(seed)
     for text in [generate_base64(rng) for _ in range(60)]:
         steps = [{"request_put": {"key": "YjY0", "value": text}}, {"request_range": {"key": "YjY0"}}]
-        responses = [post_json(each.addresses[0], "kv/txn", success=steps) for each in (cluster, etcd)]
+        responses = [post_json(address, "kv/txn", success=steps) for address in live_addresses]
         ours, theirs = (
             each.get("code") or each["responses"][1]["response_range"]["kvs"][0]["value"] for each in responses
         )
