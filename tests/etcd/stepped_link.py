@@ -3,6 +3,7 @@
 from stepped_node import ENVELOPE
 
 from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
+from danube_raft.node.etcd.turns import create_lanes
 from danube_raft.wire.client import REPLY_REQUEST_ID
 
 
@@ -11,6 +12,7 @@ class SteppedLink:
 
     def __init__(self, node):
         self.node = node
+        self.lanes = create_lanes()
         self.op_names = set()
         self._callbacks = {}
 

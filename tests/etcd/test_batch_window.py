@@ -200,7 +200,7 @@ async def test_abandoned_held_request_is_never_sent(node, op, abandoned_op):
         await node.request(*[op] * 6)
         assert await node.receive_batch() == [op] * 6
         assert (replies, node.link._queued_bytes) == ([node_link.CONNECTION_LOST_REPLY], 0)
-        assert not any(lane.pending_ids for lane in node.link._lanes)
+        assert not any(batcher.pending_ids for batcher in node.link._batchers)
 
 
 async def test_held_write_fails_with_the_connection_and_is_never_sent(node):

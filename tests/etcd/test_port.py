@@ -16,6 +16,7 @@ from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.node.etcd import front, messages
 from danube_raft.node.etcd.node_link import NodeLink
+from danube_raft.node.etcd.turns import create_lanes
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.gateway import post_json
 
@@ -138,6 +139,7 @@ class FakeLink:
     config = Config(etcd_listen="127.0.0.1:2379")
 
     def __init__(self):
+        self.lanes = create_lanes()
         self.one_way_requests = []
         self.watch_callbacks = []
         self.requests = []

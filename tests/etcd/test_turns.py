@@ -21,7 +21,7 @@ from danube_raft.node.etcd import front, gateway, kv, messages, response_memory,
 from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.node.etcd.records import translate_error
 from danube_raft.node.etcd.service import Client
-from danube_raft.node.etcd.turns import LONG_LANE, SHORT_LANE
+from danube_raft.node.etcd.turns import LONG_LANE
 from danube_raft.node.system.memory import MemoryLimit
 from tests.etcd.stepped_link import SteppedLink
 
@@ -66,6 +66,9 @@ class Port:
         self.node.advance(1_000)
         self.link, self.connections = SteppedLink(self.node), []
         self.link.config = Config()
+        for lane in self.link.lanes.values():
+            lane.budget_bytes = 3 * LIST_BYTES // 2
+        self.long_lane = self.link.lanes[LONG_LANE]
         self.peak_held_bytes = 0
         self.reader = self.connect()
 
@@ -93,7 +96,7 @@ class Port:
     def step(self):
         self.node.advance(1)
         has_replies = self.link.deliver_replies()
-        self.peak_held_bytes = max(self.peak_held_bytes, sum(turn.held_bytes for turn in LONG_LANE._started))
+        self.peak_held_bytes = max(self.peak_held_bytes, sum(turn.held_bytes for turn in self.long_lane._started))
         for connection in self.connections:
             connection.step()
         return has_replies
@@ -112,7 +115,7 @@ class Port:
         """Start lists of clients that do not read, until the lane is full."""
         calls = [self.start(self.connect(is_reading=False)) for _ in range(3)]
         self.settle()
-        assert LONG_LANE.is_full
+        assert self.long_lane.is_full
         return calls
 
 
@@ -128,22 +131,18 @@ def port(monkeypatch):
     monkeypatch.setattr("danube_raft.grpc.exchange.OUTPUT_BUDGET_S", 3_600)
     # The tests run the checks themselves.
     monkeypatch.setattr(turns.Lane, "_schedule_stall_check", lambda _: None)
-    for lane in (SHORT_LANE, LONG_LANE):
-        monkeypatch.setattr(lane, "budget_bytes", 3 * LIST_BYTES // 2)
     with closing(Port()) as port:
         puts = [{"request_put": {"key": b"k%02d" % number, "value": bytes(VALUE_BYTES)}} for number in range(KEY_COUNT)]
         for first in (0, KEY_COUNT // 2):
             port.call("Txn", success=puts[first : first + KEY_COUNT // 2])
         yield port
-    leftovers = [(lane._started.copy(), lane._waiting.copy(), lane._waiting_bytes) for lane in (SHORT_LANE, LONG_LANE)]
-    for lane in (SHORT_LANE, LONG_LANE):
-        lane.__init__()
-    assert leftovers == [({}, {}, 0)] * 2
+    for lane in port.link.lanes.values():
+        assert (lane._started, lane._waiting, lane._waiting_bytes) == ({}, {}, 0)
 
 
 @pytest.mark.parametrize("budget_bytes", [LIST_BYTES // 4, 3 * LIST_BYTES // 2])
 def test_burst_is_served_in_order_within_the_budget(port, budget_bytes):
-    LONG_LANE.budget_bytes = budget_bytes
+    port.long_lane.budget_bytes = budget_bytes
     calls, done = [port.start() for _ in range(8)], []
     while port.step():
         done += [call for call in calls if call not in done and call.is_done]
@@ -182,7 +181,7 @@ def test_writes_wait_only_if_they_return_large_ranges(port):
 
 
 def test_connection_that_does_not_read_delays_only_itself(port):
-    LONG_LANE.budget_bytes = 3 * LIST_BYTES
+    port.long_lane.budget_bytes = 3 * LIST_BYTES
     connection = port.connect(is_reading=False)
     unread_calls = [port.start(connection) for _ in range(6)]
     assert (port.call("Range", **ALL_KEYS)).is_done
@@ -197,7 +196,7 @@ def test_stalled_clients_lose_their_turns_in_a_full_lane(port):
     for _ in range(int(turns.STALL_TIMEOUT_S / turns.STALL_CHECK_INTERVAL_S) + 1):
         port.settle()
         assert not waiting.is_done
-        LONG_LANE._check_stalls()
+        port.long_lane._check_stalls()
     port.settle()
     assert len(waiting.response.kvs) == KEY_COUNT
     assert queued.connection.resets() == dict.fromkeys((1, 3), ErrorCode.INTERNAL_ERROR)
@@ -208,7 +207,7 @@ def test_slow_client_keeps_its_turn(port, monkeypatch):
     monkeypatch.setattr(turns, "STALL_TIMEOUT_S", 3 * turns.STALL_CHECK_INTERVAL_S)
     unread_calls = port.fill_lane()
     for _ in range(6):
-        LONG_LANE._check_stalls()
+        port.long_lane._check_stalls()
         for call in unread_calls:
             call.connection.h2.increment_flow_control_window(1_000, call.stream_id)
         port.settle()
@@ -227,10 +226,10 @@ def test_cancellation_frees_waiting_reading_and_sending_turns(port):
     reading = port.start()
     for _ in range(6):
         port.step()
-    assert LONG_LANE._started
+    assert port.long_lane._started
     reading.connection.h2.reset_stream(reading.stream_id)
     port.settle()
-    assert not LONG_LANE._started
+    assert not port.long_lane._started
     assert not any(connection.server._cancelled_but_running_count for connection in port.connections)
 
 
@@ -243,13 +242,13 @@ def test_waiting_reads_are_limited(port, monkeypatch):
 
 @pytest.mark.parametrize("method", ["Range", "Txn"])
 def test_waiting_and_paused_reads_survive_a_compaction(port, method):
-    LONG_LANE.budget_bytes = LIST_BYTES // 4
+    port.long_lane.budget_bytes = LIST_BYTES // 4
     unread = port.start(port.connect(is_reading=False))
     port.settle()
     fields = ALL_KEYS if method == "Range" else {"success": [{"request_range": ALL_KEYS}] * 2}
     calls = [port.start(None, method, **fields) for _ in range(3)]
     port.settle()
-    assert any(turn.resume and turn.held_bytes for turn in LONG_LANE._started), "a read is paused between pages"
+    assert any(turn.resume and turn.held_bytes for turn in port.long_lane._started), "a read is paused between pages"
     for key in (b"k00", b"k19", b"k01"):
         revision = (port.call("Put", key=key, value=b"new")).response.header.revision
     assert (port.call("Compact", revision=revision)).response
@@ -294,7 +293,7 @@ def future_revision_error(node_revision):
 
 def test_paged_transaction_is_charged_for_empty_results(port):
     empty_read = {"request_range": {"key": b"missing"}}
-    LONG_LANE.budget_bytes, LONG_LANE.has_memory_for = 200, lambda _: False
+    port.long_lane.budget_bytes, port.long_lane.has_memory_for = 200, lambda _: False
     last_read = {"request_range": {**ALL_KEYS, "limit": 3}}
     assert port.call("Txn", success=[empty_read, last_read]).response.succeeded
     assert port.call("Txn", success=[*[empty_read] * 40, last_read]).status[0] == Status.RESOURCE_EXHAUSTED
@@ -321,8 +320,8 @@ def test_response_above_the_budget_needs_free_memory(port, monkeypatch):
     def set_free_bytes(free_bytes):
         monkeypatch.setattr(response_memory, "read_memory_limit", partial(MemoryLimit, 1 << 40, "cgroup", free_bytes))
 
-    LONG_LANE.budget_bytes = LIST_BYTES // 4
-    LONG_LANE.has_memory_for = response_memory.ResponseMemory(port.link).has_memory_for
+    port.long_lane.budget_bytes = LIST_BYTES // 4
+    port.long_lane.has_memory_for = response_memory.ResponseMemory(port.link).has_memory_for
     set_free_bytes(response_memory.RESERVE_BYTES)
     assert len((port.call("Range", **ALL_KEYS)).response.kvs) == KEY_COUNT
     set_free_bytes(response_memory.RESERVE_BYTES - 1)
@@ -339,7 +338,7 @@ def test_delete_above_the_read_limit_returns_the_deleted_records(port, monkeypat
     port.link.request(b"", "allocate_id", ("ids", 1), lambda _: None, None, 1_000)
     port.settle()
     call = port.start(None, "DeleteRange", key=b"\0", range_end=b"\0", prev_kv=True)
-    while not any(turn.held_bytes for turn in LONG_LANE._started):
+    while not any(turn.held_bytes for turn in port.long_lane._started):
         port.step()
     if has_concurrent_write:
         port.start(None, "Put", key=b"k00", value=b"new")

@@ -39,6 +39,7 @@ from danube_raft.node.etcd.batch_window import (
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
     BatchWindow,
 )
+from danube_raft.node.etcd.turns import create_lanes
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials
@@ -189,7 +190,7 @@ def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireRepl
         unpacker.read_bytes(end_offset - unpacker.tell())
 
 
-class _Lane:
+class _Batcher:
     """The requests that share a batch window: either the writes or the linearizable reads."""
 
     def __init__(self, window: BatchWindow) -> None:
@@ -213,6 +214,8 @@ class NodeLink:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
         self.config, self._address, self._node_keys = config, address, keys
+        self.lanes = create_lanes()
+        """Where large reads wait before they use this link."""
         self._primary_link = primary_link or self
         self._overflow_link: NodeLink | None = None
         """An overflow connection for the watches that exceed this connection's limit."""
@@ -232,9 +235,9 @@ class NodeLink:
         self._is_send_blocked = False
         """Whether the socket has not taken all of the last batch."""
         max_wait_s = config.etcd_batch_max_ms / 1_000
-        self._writes = _Lane(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
-        self._reads = _Lane(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
-        self._lanes = self._writes, self._reads
+        self._writes = _Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
+        self._reads = _Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
+        self._batchers = self._writes, self._reads
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
         self._is_receive_deferred = False
@@ -274,50 +277,52 @@ class NodeLink:
             request,
         )
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
-        lane = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
-        if lane is None:
+        batcher = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
+        if batcher is None:
             self._send_queues[user][request_id] = packed
         else:
-            lane.pending_ids.add(request_id)
-            lane.held[request_id] = user, packed
-            if len(lane.held) < lane.window.target_size:
-                if lane.timer is None:
-                    lane.timer = self._loop.call_later(lane.window.closes_at - monotonic(), self._close_window, lane)
+            batcher.pending_ids.add(request_id)
+            batcher.held[request_id] = user, packed
+            if len(batcher.held) < batcher.window.target_size:
+                if batcher.timer is None:
+                    batcher.timer = self._loop.call_later(
+                        batcher.window.closes_at - monotonic(), self._close_window, batcher
+                    )
                 return request_id
         if not self._is_send_scheduled:
             self._send_soon()
         return request_id
 
-    def _close_window(self, lane: _Lane) -> None:
-        self._release(lane)
+    def _close_window(self, batcher: _Batcher) -> None:
+        self._release(batcher)
         self._send_batch()
 
-    def _release(self, lane: _Lane) -> None:
-        """Add the held requests of a lane to the next batch, and open its next window."""
-        if lane.timer is not None:
-            lane.timer.cancel()
-        requests, lane.held, lane.timer = lane.held, {}, None
-        lane.window.record_in_flight(len(lane.pending_ids))
-        lane.window.record_batch(len(requests), monotonic())
+    def _release(self, batcher: _Batcher) -> None:
+        """Add the held requests of a batcher to the next batch, and open its next window."""
+        if batcher.timer is not None:
+            batcher.timer.cancel()
+        requests, batcher.held, batcher.timer = batcher.held, {}, None
+        batcher.window.record_in_flight(len(batcher.pending_ids))
+        batcher.window.record_batch(len(requests), monotonic())
         for request_id, (user, packed) in requests.items():
             self._send_queues[user][request_id] = packed
-            if not lane.is_timing:
-                self._time_request(lane, request_id)
+            if not batcher.is_timing:
+                self._time_request(batcher, request_id)
 
-    def _time_request(self, lane: _Lane, request_id: int) -> None:
+    def _time_request(self, batcher: _Batcher, request_id: int) -> None:
         """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
         callback, reply_deadline, user, request = self._pending_requests[request_id]
         sent_at = monotonic()
-        is_alone = len(lane.pending_ids) == 1
+        is_alone = len(batcher.pending_ids) == 1
 
         def on_reply(reply: WireReply) -> None:
-            lane.is_timing = False
+            batcher.is_timing = False
             if reply[REPLY_STATUS] == STATUS_OK:
-                was_alone = is_alone and not lane.pending_ids
-                lane.window.record_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
+                was_alone = is_alone and not batcher.pending_ids
+                batcher.window.record_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
             callback(reply)
 
-        lane.is_timing = True
+        batcher.is_timing = True
         self._pending_requests[request_id] = on_reply, reply_deadline, user, request
 
     def _add_to_backlog(self, request_id: int) -> None:
@@ -348,17 +353,17 @@ class NodeLink:
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
             callback, _, user, _ = pending
-            for lane in self._lanes:
-                lane.pending_ids.discard(request_id)
+            for batcher in self._batchers:
+                batcher.pending_ids.discard(request_id)
             self._dequeue(user, request_id)
             _invoke_reply_callback(callback, reply)
 
     def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
         self._queued_bytes -= self._backlog_bytes_by_id.pop(request_id, 0)
-        for lane in self._lanes:
-            if request_id in lane.held:
-                _, packed = lane.held.pop(request_id)
+        for batcher in self._batchers:
+            if request_id in batcher.held:
+                _, packed = batcher.held.pop(request_id)
                 self._queued_bytes -= len(packed) + REQUEST_OVERHEAD_BYTES
         queue = self._send_queues.get(user)
         if queue is not None and request_id in queue:
@@ -459,9 +464,9 @@ class NodeLink:
         if self._socket.closed:
             return
         self._is_send_scheduled = False
-        for lane in self._lanes:
-            if lane.held and len(lane.held) >= lane.window.target_size:
-                self._release(lane)
+        for batcher in self._batchers:
+            if batcher.held and len(batcher.held) >= batcher.window.target_size:
+                self._release(batcher)
         if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
             self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
@@ -475,8 +480,8 @@ class NodeLink:
     def _receive(self) -> None:
         if self._is_receive_deferred:
             return
-        for lane in self._lanes:
-            lane.window.record_in_flight(len(lane.pending_ids))
+        for batcher in self._batchers:
+            batcher.window.record_in_flight(len(batcher.pending_ids))
         received_bytes = 0
         while zmq.zmq_poll(self._poll_items, 0):
             if received_bytes >= MAX_BYTES_PER_RECEIVE:
@@ -580,9 +585,9 @@ class NodeLink:
         watches, self._watches = self._watches, {}
         self._send_queues.clear()
         self._backlog_bytes_by_id.clear()
-        for lane in self._lanes:
-            lane.held.clear()
-            lane.pending_ids.clear()
+        for batcher in self._batchers:
+            batcher.held.clear()
+            batcher.pending_ids.clear()
         self._queued_bytes = 0
         for callback, *_ in pending_requests.values():
             _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)

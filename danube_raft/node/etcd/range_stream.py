@@ -20,7 +20,7 @@ from danube_raft.node.etcd import kv, messages, turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.node.etcd.service import Client, Execution, NodeRequest, Procedure
-from danube_raft.node.etcd.turns import SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.node.etcd.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.wire.client import REPLY_RESULT, STALE
 from danube_raft.wire.key_operations import RangeOp
 
@@ -124,7 +124,7 @@ class RangeStream:
         response, turn = result if type(result) is TurnResult else (result, None)
         is_last = isinstance(response, ChunkedMessage) or response.range_response.HasField("header")
         if is_last or self._call.exchange.is_finished:
-            send_response(self._call, result)
+            send_response(self._call, result, self._client.link.lanes[LONG_LANE])
             return
         assert turn is not None
         data = response.SerializeToString()

@@ -11,7 +11,7 @@ from typing import Final
 
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
-from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES, SHORT_LANE
+from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES, OVERHEAD_BYTES, RESERVE_DIVISOR, apply_limit_setting
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
@@ -36,10 +36,9 @@ class ResponseMemory:
     def configure_lanes(self) -> None:
         """Fit the lanes to the memory limit."""
         if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
-            SHORT_LANE.budget_bytes = LONG_LANE.budget_bytes = min(
-                MAX_BUDGET_BYTES, limit.limit_bytes // BUDGET_DIVISOR
-            )
-            LONG_LANE.has_memory_for = self.has_memory_for
+            for lane in self._link.lanes.values():
+                lane.budget_bytes = min(MAX_BUDGET_BYTES, limit.limit_bytes // BUDGET_DIVISOR)
+            self._link.lanes[LONG_LANE].has_memory_for = self.has_memory_for
 
     def has_memory_for(self, held_bytes: int) -> bool:
         """Whether a response that holds this many bytes may grow by another page."""

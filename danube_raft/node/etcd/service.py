@@ -34,7 +34,7 @@ from danube_raft.node.etcd.records import (
     translate_error,
 )
 from danube_raft.node.etcd.request_limits import find_write_size_error
-from danube_raft.node.etcd.turns import TakeTurn, Turn, TurnResult, send_response
+from danube_raft.node.etcd.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
@@ -279,7 +279,7 @@ class Execution:
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
         assert self._exchange is not None
-        lane, held_bytes = turn_request
+        lane = self._client.link.lanes[turn_request.lane_name]
         self._last_op_name = ""
         if self._is_cancelled:
             self.step(CONNECTION_LOST_REPLY)
@@ -288,7 +288,7 @@ class Execution:
             if self._turn is not None:
                 self._turn.release()
             self._turn = Turn(lane, self._exchange)
-        lane.take(self._turn, held_bytes, partial(self.step, None))
+        lane.take(self._turn, turn_request.held_bytes, partial(self.step, None))
 
     def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
         if barrier_reply[REPLY_STATUS]:
@@ -354,7 +354,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
 
     def on_result(response: Any) -> None:
         if type(response) in (ChunkedMessage, TurnResult):
-            send_response(call, response)
+            send_response(call, response, client.link.lanes[LONG_LANE])
         else:
             call.finish(response.SerializeToString())
 

@@ -25,7 +25,7 @@ import itertools
 import logging
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from danube_raft.config import MIB
 from danube_raft.grpc import limits
@@ -33,6 +33,11 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.records import EtcdError, server_error
+
+LaneName: TypeAlias = Literal["short", "long"]
+SHORT_LANE: Final = "short"
+"""For reads that the node serves in one response."""
+LONG_LANE: Final = "long"
 
 SMALL_READ_BYTES = 128 << 10
 """A result of up to this size needs no turn."""
@@ -60,7 +65,7 @@ log = logging.getLogger("danube_raft.etcd")
 class TakeTurn(NamedTuple):
     """A procedure yields this before each large read. It resumes when it may read, or with EtcdError."""
 
-    lane: Lane
+    lane_name: LaneName
     held_bytes: int = 0
     """The memory that the procedure holds for its response."""
 
@@ -228,12 +233,12 @@ class Lane:
             turn.exchange.abort()
 
 
-SHORT_LANE: Final = Lane()
-"""For reads that the node serves in one response."""
-LONG_LANE: Final = Lane()
+def create_lanes() -> dict[LaneName, Lane]:
+    """The lanes of one port."""
+    return {SHORT_LANE: Lane(), LONG_LANE: Lane()}
 
 
-def send_response(call: Rpc, result: Any) -> None:
+def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
     """Complete a call with the result of a procedure.
 
     An unexpectedly large response to a write gets a turn at once, or else falls under the limits of the port.
@@ -242,10 +247,10 @@ def send_response(call: Rpc, result: Any) -> None:
     message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
     if call.exchange.is_finished:
         call.finish()
-    elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and LONG_LANE.is_full):
+    elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and long_lane.is_full):
         call.finish(message.SerializeToString())
     else:
-        turn = turn or Turn(LONG_LANE, call.exchange)
+        turn = turn or Turn(long_lane, call.exchange)
         call.exchange.on_close = turn.release
         call.finish_with_parts(message, turn.lane.start_sending(turn, message.size_bytes))
         return
