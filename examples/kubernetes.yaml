@@ -68,7 +68,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
-          # Sized for one million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
+          # Sized for two million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
           # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
