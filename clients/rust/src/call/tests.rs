@@ -1,5 +1,7 @@
 //! Tests of the retry rules, with a simulated clock.
 
+use std::sync::LazyLock;
+
 use futures_util::FutureExt as _;
 use rmpv::Value;
 
@@ -9,6 +11,8 @@ use crate::wire::Fields;
 const CLUSTER_ID: u64 = 9;
 const SERIAL_INDEX: usize = 7;
 const ARGUMENTS_OFFSET: usize = 9;
+/// Every call starts at this time, so that the calls of one test do not depend on how long the test runs.
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -61,7 +65,7 @@ fn start_call_in(session: &'static Session, names: &str, request: Request) -> Ha
     let write = request
         .is_write()
         .then(|| session.start_write().now_or_never().unwrap());
-    let now = Instant::now();
+    let now = *START;
     Harness {
         session,
         endpoints,
