@@ -266,7 +266,7 @@ def _check_snapshot_permission_supported(store: MetadataStore) -> None:
     from danube_raft.wire.feature_gate import feature_level_error
 
     store.revision(consistency="linearizable")
-    if store.status().get("feature_level", 1) < features.SNAPSHOT_PERMISSION:
+    if store.status().get("feature_level", features.BASE) < features.SNAPSHOT_PERMISSION:
         raise feature_level_error("the snapshot permission", features.SNAPSHOT_PERMISSION)
 
 

@@ -66,7 +66,9 @@ def check_versions(survey: Survey) -> list[Finding]:
     if len(nodes_by_version) > 1:
         text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
-    feature_level = max((node.status.get("feature_level", 1) for node in survey.responding_nodes), default=0)
+    feature_level = max(
+        (node.status.get("feature_level", features.BASE) for node in survey.responding_nodes), default=0
+    )
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"
         upgrade_blocking_keys_text = "the key /danube-raft/hold-feature-level"

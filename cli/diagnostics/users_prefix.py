@@ -25,6 +25,6 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
         f"an application's keys ({application_key_count:,})"
     )
     advice = "unless clients of release 0.1.0 list the users, run `danube-raft user copies disable`"
-    if most_up_to_date_node.status.get("feature_level", 1) < features.OPTIONAL_USER_COPIES:
+    if most_up_to_date_node.status.get("feature_level", features.BASE) < features.OPTIONAL_USER_COPIES:
         advice += f" once the cluster has reached feature level {features.OPTIONAL_USER_COPIES}"
     return [Finding(NOTE, text, advice)]

@@ -192,7 +192,7 @@ def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:
         return when(guard).then(key.delete())
-    if change.keeps_lease and scope.status.get("feature_level", 1) >= features.ETCD_TRANSACTIONS:
+    if change.keeps_lease and scope.status.get("feature_level", features.BASE) >= features.ETCD_TRANSACTIONS:
         # The lease of a TTL cannot be named in a put. Feature level 1 lacks `keep_lease`.
         return when(guard).then(key.put(target.value, keep_lease=True))
     return when(guard).then(key.put(target.value, lease=target.lease))

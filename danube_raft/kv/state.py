@@ -38,7 +38,7 @@ class ReplicatedState:
 
     def __init__(self) -> None:
         self.history = History()
-        self.reserved = reserved_keys_for_level(1)
+        self.reserved = reserved_keys_for_level(features.BASE)
         self.users = Users()
         """An index derived from the user records. It also owns the accounts."""
         self.leases = Leases()

@@ -35,7 +35,7 @@ from typing import (
     dataclass_transform,
 )
 
-from danube_raft.wire import arguments, permissions
+from danube_raft.wire import arguments, features, permissions
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
 from danube_raft.wire.permissions import RequiredPermissions
@@ -94,7 +94,7 @@ class Declaration:
         self.operation_type = operation_type
         self.name = name
         self.kind = options["kind"]
-        self.feature_level = options.get("feature_level", 1)
+        self.feature_level = options.get("feature_level", features.BASE)
         self.added_arguments = options.get("added_arguments", 0)
         self.is_repeatable = options.get("is_repeatable", False)
         self.needs_space = options.get("needs_space", True)

@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, get_args
 
-from danube_raft.wire import codec
+from danube_raft.wire import codec, features
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import Entry, HardState
 from danube_raft.wire.status import SupervisorDiagnostics
@@ -55,7 +55,7 @@ class Applied(NamedTuple):
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
-    feature_level: int = 1
+    feature_level: int = features.BASE
 
 
 class MemoryCapacity(NamedTuple):

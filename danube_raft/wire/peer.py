@@ -20,7 +20,7 @@ from collections.abc import Callable
 from operator import itemgetter
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
-from danube_raft.wire import codec
+from danube_raft.wire import codec, features
 from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, unpack_configuration
 from danube_raft.wire.term_starts import unpack_term_starts
@@ -274,7 +274,7 @@ class NodeInfo(NamedTuple):
     configuration_index: int = 0
     key: str = ""
     """The node's public key, in Z85."""
-    feature_level: int = 1
+    feature_level: int = features.BASE
     """The highest feature level that the node's version supports. It is reported only during bootstrapping, like the
     following fields, which are as in `EtcdMember`."""
     name: str = ""
@@ -330,7 +330,7 @@ class Join(NamedTuple):
     replaces: tuple[int, ...]
     key: str = ""
     """The sender's public key, in Z85."""
-    feature_level: int = 1
+    feature_level: int = features.BASE
     """The highest feature level that the sender's version supports."""
     name: str = ""
     """The name and the URLs for the sender's `EtcdMember`."""

@@ -304,7 +304,7 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
 
 def user_records_prefix(status: NodeStatus) -> str:
     """Return the key prefix of the user records, which depends on the feature level in the node's status."""
-    has_reserved_keys = status.get("feature_level", 1) >= features.RESERVED_KEYS
+    has_reserved_keys = status.get("feature_level", features.BASE) >= features.RESERVED_KEYS
     return arguments.USERS_PREFIX if has_reserved_keys else arguments.LEGACY_USERS_PREFIX
 
 
@@ -449,7 +449,7 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool, snapshot: bool =
 
 def supports_roles(status: NodeStatus) -> bool:
     """Whether the feature level in the node's status supports roles and passwords."""
-    return status.get("feature_level", 1) >= features.ACCOUNTS
+    return status.get("feature_level", features.BASE) >= features.ACCOUNTS
 
 
 def password_request(

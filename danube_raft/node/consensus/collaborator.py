@@ -19,7 +19,7 @@ from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
-from danube_raft.wire import local, peer
+from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -78,7 +78,7 @@ class ConsensusState:
         self.core: Core | None = None
         """None until the log-writer has reported the recovered log."""
         self.is_kv_state_loaded = False
-        self.feature_level = 1
+        self.feature_level = features.BASE
         """The cluster's feature level, as last reported by the kv-server."""
         self.leader_term_starts = b""
         """The packed term starts that the leader has sent in the history check; empty if it has sent none."""

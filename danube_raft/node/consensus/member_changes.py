@@ -188,7 +188,9 @@ class MemberChanges(Collaborator):
         if now < self._catch_up_check_at:
             return
         self._catch_up_check_at = now + CATCH_UP_CHECK_INTERVAL_MS
-        required_level = max(self._state.feature_level, features.ETCD_MEMBERS if core.configuration.etcd_members else 1)
+        required_level = self._state.feature_level
+        if core.configuration.etcd_members:
+            required_level = max(required_level, features.ETCD_MEMBERS)
         for node_id, node in list(self.joining_nodes.items()):
             is_member = core.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)

@@ -403,7 +403,7 @@ class Supervisor:
 
     def _announce_ready(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
-        feature_level = self._view.report(KV).get("feature_level", 1)
+        feature_level = self._view.report(KV).get("feature_level", features.BASE)
         if not self._config.has_client_port:
             # The node has no other clients, so it is never ready without its etcd port.
             feature_level = max(feature_level, features.ETCD_PORT)
