@@ -38,6 +38,7 @@ SOCKET_RETRY_S = 0.1
 UNIX_PREFIX = "unix:"
 """An endpoint with this prefix is the path of a Unix socket."""
 MAX_SOCKET_PATH_BYTES = 107
+"""The kernel's limit for the address of a Unix socket."""
 
 _resolver_ids = itertools.count()
 _descriptor_by_directory: dict[tuple[int, int], int] = {}

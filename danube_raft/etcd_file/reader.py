@@ -27,7 +27,7 @@ from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.etcd_file.revisions import RevisionReader, shrink_history
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
-from danube_raft.etcd_file.writer import MAX_TTL_S, ttl_seconds
+from danube_raft.etcd_file.writer import ttl_seconds
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.history import History
@@ -39,7 +39,7 @@ from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ETCD_TTL_S, MAX_INTEGER
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
@@ -241,7 +241,7 @@ class _MachineBuilder:
         now_ms, leases = self._machine.cluster_ms, {}
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
-            if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_TTL_S:
+            if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_ETCD_TTL_S:
                 raise Corrupt(f"lease {key[:8].hex()} has an invalid ID or TTL")
             lease = LeaseState(lease_id, ttl_s * 1_000, 0, private=False)
             saved_lease = saved_leases.get(lease_id)

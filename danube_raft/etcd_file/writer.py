@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Final
 
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
@@ -36,10 +35,8 @@ from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREF
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import SessionId
+from danube_raft.wire.limits import MAX_ETCD_TTL_S
 from danube_raft.wire.records import KEY, VALUE
-
-MAX_TTL_S: Final = 9_000_000_000
-"""etcd's limit."""
 
 
 def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Iterator[bytes]]:
@@ -143,7 +140,7 @@ def _scan(snapshot: SnapshotReader) -> tuple[VersionIndex, _ReservedRecords]:
 
 def ttl_seconds(ttl_ms: int) -> int:
     """A TTL as etcd stores it. It is rounded up, so that no lease expires early."""
-    return min(-(-ttl_ms // 1_000), MAX_TTL_S)
+    return min(-(-ttl_ms // 1_000), MAX_ETCD_TTL_S)
 
 
 def _read_leases(snapshot: SnapshotReader) -> Iterator[tuple[LeaseState, int]]:

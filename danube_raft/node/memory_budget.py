@@ -77,8 +77,16 @@ def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int, pinned_bytes: in
     capacity_bytes = max(1, capacity_bytes - max(0, pinned_bytes - capacity_bytes // PINNED_DIVISOR))
     if limit.free_bytes is None:
         return capacity_bytes
-    reserve_bytes = min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR)
-    return max(1, min(capacity_bytes, store_bytes + limit.free_bytes - reserve_bytes))
+    return max(1, min(capacity_bytes, store_bytes + limit.free_bytes - _store_reserve_bytes(limit)))
+
+
+def _store_reserve_bytes(limit: MemoryLimit) -> int:
+    return min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR)
+
+
+def required_free_bytes(limit: MemoryLimit) -> int:
+    """Return what a response or a snapshot in memory must leave free, so that the node does not reject writes."""
+    return 2 * _store_reserve_bytes(limit)
 
 
 def spare_memory_bytes(limit: MemoryLimit, store_bytes: int) -> int:
@@ -86,7 +94,7 @@ def spare_memory_bytes(limit: MemoryLimit, store_bytes: int) -> int:
     free_bytes = limit.limit_bytes - store_bytes
     if limit.free_bytes is not None:
         free_bytes = min(free_bytes, limit.free_bytes)
-    return max(0, free_bytes - 2 * min(MAX_RESERVE_BYTES, limit.limit_bytes // RESERVE_DIVISOR))
+    return max(0, free_bytes - required_free_bytes(limit))
 
 
 def fit_settings_to_memory(config: Config, limit: MemoryLimit | None) -> Config:

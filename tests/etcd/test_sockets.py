@@ -12,8 +12,9 @@ from etcd_member import Endpoint
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
 from danube_raft.grpc.port import GrpcPort
+from danube_raft.net import MAX_SOCKET_PATH_BYTES
 from danube_raft.node.etcd.gateway import respond
-from danube_raft.node.etcd.sockets import MAX_SOCKET_PATH_BYTES, listen_on_urls
+from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates
 
 

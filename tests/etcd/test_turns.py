@@ -22,6 +22,7 @@ from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.node.etcd.records import translate_error
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.etcd.turns import LONG_LANE
+from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from tests.etcd.stepped_link import SteppedLink
 
@@ -322,9 +323,9 @@ def test_response_above_the_budget_needs_free_memory(port, monkeypatch):
 
     port.long_lane.budget_bytes = LIST_BYTES // 4
     port.long_lane.has_memory_for = response_memory.ResponseMemory(port.link).has_memory_for
-    set_free_bytes(response_memory.RESERVE_BYTES)
+    set_free_bytes(2 * MAX_RESERVE_BYTES)
     assert len((port.call("Range", **ALL_KEYS)).response.kvs) == KEY_COUNT
-    set_free_bytes(response_memory.RESERVE_BYTES - 1)
+    set_free_bytes(2 * MAX_RESERVE_BYTES - 1)
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 5)
     for call in (partial(port.call, "Range"), partial(port.call, "DeleteRange", prev_kv=True)):
         status, text = (call(**ALL_KEYS)).status

@@ -210,7 +210,7 @@ async def test_watch_catch_up_reports_current_revision_only_in_last_event_batch(
 
 
 async def test_watch_fragments_fit_size_limit_and_last_lacks_fragment_flag(monkeypatch):
-    monkeypatch.setattr(range_watch, "FRAGMENT_OVERHEAD_BYTES", 300)
+    monkeypatch.setattr(range_watch, "GRPC_OVERHEAD_BYTES", 300)
     monkeypatch.setattr(FakeLink, "config", Config(max_request_bytes=700))
     call = call_with_watches(fragment=True)
     for size in (400, 400, 400, 2_000):

@@ -38,11 +38,10 @@ from danube_raft.wire.lease_operations import (
     LeaseRow,
     LeaseTimeToLiveOp,
 )
-from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASES_PER_COMMAND
+from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER, MAX_LEASES_PER_COMMAND
 
 TTL_MIN_S: Final = 2
 """As in etcd, because a shorter lease could expire during an election."""
-MAX_TTL_S: Final = 9_000_000_000
 RETRY_DELAY_S: Final = 0.1
 """Delay before a keep-alive is retried."""
 LEADER_WAIT_TIMEOUT_MS: Final = 1_000
@@ -60,7 +59,7 @@ _HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
 
 def grant(request: Any) -> Procedure:
     """Serve LeaseGrant."""
-    if request.TTL > MAX_TTL_S:
+    if request.TTL > MAX_ETCD_TTL_S:
         raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
     ttl_s = max(request.TTL, TTL_MIN_S)
     lease, reply = yield from new_lease(ttl_s * 1_000, request.ID)

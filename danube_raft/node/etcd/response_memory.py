@@ -1,7 +1,8 @@
 """Decides whether the node has the memory for a response that exceeds the budget of its lane (`turns.py`).
 
-A response must leave `RESERVE_BYTES` under every limit. The operating system reports what is free under a cgroup and in
-RAM. A resource limit is compared with the size of this process, and the setting `memory_limit_bytes` with the store.
+A response must leave `required_free_bytes` under every limit. The operating system reports what is free under a cgroup
+and in RAM. A resource limit is compared with the size of this process, and the setting `memory_limit_bytes` with the
+store.
 """
 
 from __future__ import annotations
@@ -12,17 +13,13 @@ from typing import Final
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
 from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
-from danube_raft.node.memory_budget import MAX_RESERVE_BYTES, OVERHEAD_BYTES, RESERVE_DIVISOR, apply_limit_setting
+from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.memory import read_counters, read_resource_limits
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 
-RESERVE_BYTES: Final = 2 * MAX_RESERVE_BYTES
-"""Twice the reserve at which the store stops growing, so that a read does not make the node reject writes."""
-IDLE_NODE_BYTES: Final = OVERHEAD_BYTES // 2
-"""The part of the sizing rule's overhead that the processes always use."""
 _USAGE_COUNTERS: Final = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
 
 
@@ -59,9 +56,8 @@ class ResponseMemory:
         if self._link.config.memory_limit_bytes:
             # The reply arrives before the next page.
             self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
-            free_amounts.append(limit.limit_bytes - IDLE_NODE_BYTES - self._store_bytes - held_bytes)
-        reserve_bytes = min(RESERVE_BYTES, 2 * limit.limit_bytes // RESERVE_DIVISOR)
-        return all(free_bytes >= reserve_bytes for free_bytes in free_amounts)
+            free_amounts.append(limit.limit_bytes - IDLE_BYTES - self._store_bytes - held_bytes)
+        return all(free_bytes >= required_free_bytes(limit) for free_bytes in free_amounts)
 
     def _on_status(self, reply: WireReply) -> None:
         if not reply[REPLY_STATUS]:

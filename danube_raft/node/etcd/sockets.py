@@ -19,10 +19,7 @@ from danube_raft.config.etcd_urls import EtcdUrl
 from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.grpc.exchange import RequestHandler
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.net import bind_tcp_socket
-
-MAX_SOCKET_PATH_BYTES = 107
-"""The kernel's limit for the address of a Unix socket."""
+from danube_raft.net import MAX_SOCKET_PATH_BYTES, bind_tcp_socket
 
 
 async def listen_on_urls(

@@ -27,6 +27,7 @@ from danube_raft.node.etcd.records import (
     translate_error,
     truncate_range_bound,
 )
+from danube_raft.node.etcd.request_limits import GRPC_OVERHEAD_BYTES
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.node.etcd.watches import encoding
 from danube_raft.node.etcd.watches.starts import WatchStarts
@@ -45,8 +46,6 @@ from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, Watc
 
 RESTART_DELAY_S = 0.2
 """Pause before a watch restarts."""
-FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
-"""As in etcd, a fragment with several events is smaller than `max_request_bytes` plus this."""
 CREDIT_RETURN_THRESHOLD_BYTES: Final = WATCH_CREDIT_BYTES // 4
 NO_WATCH_ID: Final = -1
 FILTER_NO_PUT, FILTER_NO_DELETE = 0, 1
@@ -324,7 +323,8 @@ class RangeWatch:
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
         encoded_events = encoding.encode_events(events, oldest_revision)
-        max_bytes = self.link.config.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
+        # As in etcd, a fragment with several events is smaller than this.
+        max_bytes = self.link.config.max_request_bytes + GRPC_OVERHEAD_BYTES
         needs_fragments = self._allows_fragments and len(encoded_events) > max_bytes - encoding.ENVELOPE_OVERHEAD_BYTES
         for part in encoding.split_into_fragments(encoded_events, max_bytes) if needs_fragments else (encoded_events,):
             self._stream.write(revision, self.encoded_id, part)
