@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from danube_raft.config.peer_urls import first_peer_address, has_peer_url
 from danube_raft.errors import DiskFailed, Fatal
 from danube_raft.node.rejoin import read_bootstrap_configuration, read_logged_configuration
+from danube_raft.node.system.child_process import fork_child
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
 from danube_raft.storage.files import convert_os_errors
@@ -74,16 +75,18 @@ def _read_configuration_in_child(store: DataDir) -> Configuration:
     read_end, write_end = os.pipe()
     with os.fdopen(read_end, "rb") as reader:
         with os.fdopen(write_end, "wb", buffering=0) as writer:
-            if (pid := os.fork()) == 0:
-                exit_code = 1
-                try:
-                    writer.write(pack_configuration(read_logged_configuration(store)))
-                    exit_code = 0
-                except Fatal as error:
-                    writer.write(error.message.encode(errors="replace"))
-                finally:
-                    os._exit(exit_code)
+            pid = fork_child(lambda: _write_configuration(store, writer))
         output = reader.read()
     if os.waitpid(pid, 0)[1]:
         raise DiskFailed(output.decode(errors="replace") or f"the process that read {store.log_path} has failed")
     return unpack_configuration(output)
+
+
+def _write_configuration(store: DataDir, output: IO[bytes]) -> int:
+    """Write the packed configuration, or else the error message. Returns the exit code."""
+    try:
+        output.write(pack_configuration(read_logged_configuration(store)))
+    except Fatal as error:
+        output.write(error.message.encode(errors="replace"))
+        return 1
+    return 0

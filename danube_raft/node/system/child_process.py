@@ -1,12 +1,13 @@
-"""Child processes that run one of our modules in this interpreter: how they start, and the messages on their pipes.
+"""Child processes that run our code in this interpreter: how they start, and the messages on their pipes.
 
 Every message is one line of JSON. The parent writes requests to the child's standard input, because `ps` would show
 command-line arguments. A child that responds writes to its standard output:
 
     ["progress", text]   ["warning", text]   ["result", value]   ["error", [code, message]]
 
-`start_child` gives a child a process group of its own, so that a terminal's signals reach only its parent. Clients
-import this module on every platform.
+`start_child` gives a child a process group of its own, so that a terminal's signals reach only its parent.
+`fork_child` runs a function instead of a module, for a caller that has no threads yet. Clients import this module on
+every platform.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 import selectors
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final, Protocol
@@ -44,6 +45,21 @@ def start_child(module: str, *arguments: str, responds: bool = False, **options:
     return subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
         child_command(module, *arguments), bufsize=0, stdin=subprocess.PIPE, stdout=stdout, process_group=0, **options
     )
+
+
+def fork_child(work: Callable[[], int]) -> int:
+    """Run `work` in a copy of this process, and return its ID. The copy never returns into its parent's code."""
+    if pid := os.fork():
+        return pid
+    exit_code = 1
+    try:
+        exit_code = work()
+    except SystemExit as error:
+        exit_code = int(error.code or 0)
+    except BaseException as error:  # noqa: BLE001 -- reported as the interpreter would
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        os._exit(exit_code)
 
 
 class _HasStdin(Protocol):

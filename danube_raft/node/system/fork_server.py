@@ -27,12 +27,12 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import IO, TypeAlias
 
 from danube_raft.node.system import prctl
-from danube_raft.node.system.child_process import start_child
+from danube_raft.node.system.child_process import fork_child, start_child
 from danube_raft.process_stat import read_main_thread_cpu_ms
 
 RESPONSE_TIMEOUT_S = 15.0
@@ -100,7 +100,7 @@ class ForkServer:
             self._socket, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
             self._socket.settimeout(RESPONSE_TIMEOUT_S)
             with server_socket:
-                self._pid = _fork(lambda: _serve(server_socket, parent_pid, modules))
+                self._pid = fork_child(lambda: _serve(server_socket, parent_pid, modules))
 
     def start_child(
         self, module: str, *arguments: str, stderr: int | None, cwd: str, pass_fds: Sequence[int]
@@ -157,21 +157,6 @@ class ForkServer:
         self._socket, self._pid = None, 0
 
 
-def _fork(work: Callable[[], int]) -> int:
-    """Run `work` in a copy of this process, and return its ID. The copy never returns into its parent's code."""
-    if pid := os.fork():
-        return pid
-    exit_code = 1
-    try:
-        exit_code = work()
-    except SystemExit as error:
-        exit_code = int(error.code or 0)
-    except BaseException as error:  # noqa: BLE001 -- reported as the interpreter would
-        sys.excepthook(type(error), error, error.__traceback__)
-    finally:
-        os._exit(exit_code)
-
-
 def _keep_only_descriptors(fd_by_number: dict[int, int]) -> None:
     """Give each descriptor its number, and close all others. Standard streams that are not listed become /dev/null."""
     fd_by_number = dict.fromkeys(range(3), os.open(os.devnull, os.O_RDWR)) | fd_by_number
@@ -217,11 +202,11 @@ def _fork_orphan(server_socket: socket.socket, request: bytes, fds: list[int]) -
     """Start the child, send its ID, and return once the supervisor has adopted it."""
 
     def run_intermediate() -> int:
-        server_socket.send(b"%d" % _fork(lambda: _run_child(request, fds)))
+        server_socket.send(b"%d" % fork_child(lambda: _run_child(request, fds)))
         return 0
 
     with suppress(OSError):
-        os.waitpid(_fork(run_intermediate), 0)
+        os.waitpid(fork_child(run_intermediate), 0)
 
 
 def _run_child(request: bytes, fds: list[int]) -> int:

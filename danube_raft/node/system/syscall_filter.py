@@ -11,9 +11,11 @@ import re
 import resource
 import subprocess
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
+from danube_raft.node.system.child_process import fork_child
 from danube_raft.node.system.memory import read_counters
 
 SYSTEMCTL_TIMEOUT_S = 10
@@ -31,15 +33,17 @@ def check_syscall_filter() -> None:
     with suppress(OSError):
         # musl implements these calls only for threads, as libzmq uses them. It fails here, which skips the probe.
         policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
-        if not (pid := os.fork()):
-            try:
-                resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-                os.sched_setscheduler(0, policy, parameters)
-                os._exit(0)
-            finally:
-                os._exit(1)
-        if os.waitpid(pid, 0)[1]:
+        if os.waitpid(fork_child(partial(_try_call, policy, parameters)), 0)[1]:
             raise ConfigInvalid(_DENIED_MESSAGE)
+
+
+def _try_call(policy: int, parameters: os.sched_param) -> int:
+    try:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.sched_setscheduler(0, policy, parameters)
+    except OSError:
+        return 1
+    return 0
 
 
 def check_unit_syscall_filter(pid: int) -> None:
