@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..options import Consistency, ConsistencyOption, Settings, with_settings
+from ..options import Consistency, ConsistencyOption, Settings, count_option, with_settings
 from ..output import Format, show
 
 if TYPE_CHECKING:
@@ -42,10 +42,6 @@ class TargetNodes(StrEnum):
     FOLLOWER = "follower"
 
 
-def _positive_int_option(help_text: str) -> Any:
-    return typer.Option(metavar="N", min=1, help=help_text)
-
-
 @with_settings()
 def bench(
     settings: Settings,
@@ -56,14 +52,12 @@ def bench(
             help="put, get, or watch (puts while watchers receive the events).",
         ),
     ],
-    clients: Annotated[int, _positive_int_option("Number of clients; each has one request in flight.")] = 1,
-    connections: Annotated[int, _positive_int_option("Number of connections, spread over the endpoints.")] = 1,
-    total: Annotated[int, _positive_int_option("Requests, rounded down to a multiple of --clients.")] = 10_000,
+    clients: Annotated[int, count_option("Number of clients; each has one request in flight.")] = 1,
+    connections: Annotated[int, count_option("Number of connections, spread over the endpoints.")] = 1,
+    total: Annotated[int, count_option("Requests, rounded down to a multiple of --clients.")] = 10_000,
     value_size: Annotated[int, typer.Option(metavar="BYTES", min=0, help="Size of each value.")] = 256,
-    keys: Annotated[int, _positive_int_option("Number of keys.")] = 1_000,
-    watchers: Annotated[
-        int | None, _positive_int_option(f"Watchers in watch mode. [default: {DEFAULT_WATCHERS}]")
-    ] = None,
+    keys: Annotated[int, count_option("Number of keys.")] = 1_000,
+    watchers: Annotated[int | None, count_option(f"Watchers in watch mode. [default: {DEFAULT_WATCHERS}]")] = None,
     consistency: ConsistencyOption = None,
     at: Annotated[
         TargetNodes,

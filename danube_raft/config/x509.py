@@ -146,10 +146,10 @@ def list_hosts(certificate: Any) -> tuple[list[str], list[str]]:
     return names, [value.strip() for kind, value in entries if kind == "IP Address"]
 
 
-def read_common_name(certificate: Any) -> str:
-    """Return the last common name, which is the one that etcd uses, of a certificate that `ssl` has decoded."""
+def read_common_name(certificate: Any, *, prefers_last: bool = True) -> str:
+    """Return the common name of a certificate that `ssl` has decoded. Of several names, etcd uses the last."""
     names: list[str] = [value for rdn in certificate["subject"] for name, value in rdn if name == "commonName"]
-    return names[-1] if names else ""
+    return names[-1 if prefers_last else 0] if names else ""
 
 
 def parse_revoked_serials(data: bytes) -> frozenset[int]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from danube_raft.errors import Corrupt
 
 _WIRE_TYPE_VARINT: Final = 0
-_WIRE_TYPE_BYTES: Final = 2
+WIRE_TYPE_BYTES: Final = 2
 _LOW_64_BITS: Final = 2**64 - 1
 _FIELD_BYTES: Final = (0, *(1 + -(-bits // 7) for bits in range(1, 65)))
 """The size of a tag and a varint, by the varint's bit length. A field that is zero is omitted."""
@@ -34,7 +34,7 @@ def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]
                 varint, offset = _decode_long_varint(data, offset, varint)
             field_index = (tag >> 3) - 1
             field_type = type(fields[field_index])
-            if field_index < 0 or tag & 7 != (_WIRE_TYPE_VARINT if field_type is int else _WIRE_TYPE_BYTES):
+            if field_index < 0 or tag & 7 != (_WIRE_TYPE_VARINT if field_type is int else WIRE_TYPE_BYTES):
                 raise Corrupt("a protobuf field has the wrong type")
             if field_type is int:
                 fields[field_index] = varint
@@ -60,7 +60,7 @@ def iter_fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
         varint, offset = decode_varint(data, offset)
         if tag & 7 == _WIRE_TYPE_VARINT:
             yield tag >> 3, varint
-        elif tag & 7 == _WIRE_TYPE_BYTES and offset + varint <= len(data):
+        elif tag & 7 == WIRE_TYPE_BYTES and offset + varint <= len(data):
             yield tag >> 3, data[offset : offset + varint]
             offset += varint
         else:
@@ -96,26 +96,26 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
         if not field:
             continue
         if isinstance(field, int):
-            parts.append(_encode_varint(tag | _WIRE_TYPE_VARINT, field))
+            parts.append(encode_varint(tag | _WIRE_TYPE_VARINT, field))
             continue
         for item in field if isinstance(field, list) else (field,):
-            parts += _encode_varint(tag | _WIRE_TYPE_BYTES, len(item)), item
+            parts += encode_varint(tag | WIRE_TYPE_BYTES, len(item)), item
     return b"".join(parts)
 
 
 def encode_key_value(key: bytes, create_revision: int, revision: int, version: int, value: bytes, lease: int) -> bytes:
     """A faster `encode` for etcd's message KeyValue, whose first four fields are never zero or empty."""
-    revision_field = _encode_varint(0x18, revision)
+    revision_field = encode_varint(0x18, revision)
     return b"".join(
         (
             _encode_frequent_varint(0x0A, len(key)),
             key,
-            b"\x10" + revision_field[1:] if create_revision == revision else _encode_varint(0x10, create_revision),
+            b"\x10" + revision_field[1:] if create_revision == revision else encode_varint(0x10, create_revision),
             revision_field,
             _encode_frequent_varint(0x20, version),
             _encode_frequent_varint(0x2A, len(value)) if value else b"",
             value,
-            _encode_varint(0x30, lease) if lease else b"",
+            encode_varint(0x30, lease) if lease else b"",
         )
     )
 
@@ -136,8 +136,8 @@ def key_value_bytes(
     )
 
 
-def _encode_varint(tag: int, number: int) -> bytes:
-    """A tag and the varint that follows it."""
+def encode_varint(tag: int, number: int) -> bytes:
+    """A tag of one byte, and the varint that follows it."""
     data = [tag]
     while number > 0x7F:
         data.append(number & 0x7F | 0x80)
@@ -146,4 +146,4 @@ def _encode_varint(tag: int, number: int) -> bytes:
     return bytes(data)
 
 
-_encode_frequent_varint: Final = lru_cache(maxsize=1_024)(_encode_varint)
+_encode_frequent_varint: Final = lru_cache(maxsize=1_024)(encode_varint)

@@ -109,22 +109,13 @@ class Sessions:
         return len(self._by_id)
 
     def export(self) -> Iterator[tuple[SessionId, int, int, dict[int, Result]]]:
-        """Yield (session ID, used_ms, low-water mark, results by serial) of each session, oldest first."""
+        """Yield (session ID, used_ms, low-water mark, copy of the results by serial) of each session, oldest first."""
         for session_id, session in self._by_id.items():
             if isinstance(session, tuple):
                 last_used_ms, serial, result = session
                 yield session_id, last_used_ms, serial, {serial: result}
             else:
-                yield session_id, session.last_used_ms, session.low_water, session.results
-
-    def export_copy(self) -> list[tuple[SessionId, int, int, dict[int, Result]]]:
-        """Like `export`, but later writes do not change the result. The number of sessions limits the cost."""
-        return [
-            (session_id, session[_LAST_USED_MS_INDEX], serial := session[_REQUEST_SERIAL_INDEX], {serial: session[-1]})
-            if isinstance(session, tuple)
-            else (session_id, session.last_used_ms, session.low_water, session.results.copy())
-            for session_id, session in self._by_id.items()
-        ]
+                yield session_id, session.last_used_ms, session.low_water, session.results.copy()
 
     def reallocate(self) -> None:
         """Replace every session by an equal copy, so that the memory of deleted records can be released.

@@ -166,7 +166,7 @@ class FrozenState(Iterator[bytes]):
         self._history = self._captures.enter_context(closing(FrozenHistory(machine.history)))
         self._leases = self._captures.enter_context(machine.leases.capture())
         with gc_paused():
-            self._sessions = machine.sessions.export_copy()
+            self._sessions = list(machine.sessions.export())
         self._header = _build_header(machine)
         self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
         for section, items in _copy_small_sections(machine).items():

@@ -11,17 +11,12 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, Final
 
+from danube_raft.etcd_file.protobuf import WIRE_TYPE_BYTES, encode_varint
 from danube_raft.node.etcd.records import fill_key_value
 from danube_raft.wire.records import KEY, VALUE, WireRecord
 
 CHUNK_BYTES: Final = 32 << 10
 """The keys and values in one chunk. Buffers of this size are reused by the allocator."""
-_LENGTH_DELIMITED_WIRE_TYPE: Final = 2
-
-
-def _encode_varint(number: int) -> bytes:
-    groups = [number >> shift & 0x7F for shift in range(0, number.bit_length() or 1, 7)]
-    return bytes([*(group | 0x80 for group in groups[:-1]), groups[-1]])
 
 
 class ChunkedMessage:
@@ -68,9 +63,9 @@ class ChunkedMessage:
         )
 
     def _tag(self, element: ChunkedMessage) -> bytes:
-        """The field number and the length that precede an element."""
+        """The field number, which is below 16 in all of etcd's responses, and the length of an element."""
         field_number = self.summary.DESCRIPTOR.fields_by_name[self.field_name].number
-        return _encode_varint(field_number << 3 | _LENGTH_DELIMITED_WIRE_TYPE) + _encode_varint(element.size_bytes)
+        return encode_varint(field_number << 3 | WIRE_TYPE_BYTES, element.size_bytes)
 
     def take_items(self) -> Iterator[bytes | ChunkedMessage]:
         """Remove and yield the items."""

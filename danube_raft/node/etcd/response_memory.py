@@ -7,7 +7,6 @@ store.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
 from danube_raft.node.etcd.node_link import NodeLink
@@ -16,7 +15,7 @@ from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BY
 from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
-from danube_raft.node.system.memory import read_counters, read_resource_limits
+from danube_raft.node.system.memory import read_process_memory_bytes, read_resource_limits
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 
@@ -51,8 +50,7 @@ class ResponseMemory:
             return True
         free_amounts = [] if limit.free_bytes is None else [limit.free_bytes]
         for limit_bytes, source, _ in read_resource_limits():
-            used_kib = read_counters(Path("/proc/self/status")).get(_USAGE_COUNTERS[source], 0)
-            free_amounts.append(limit_bytes - 1_024 * used_kib)
+            free_amounts.append(limit_bytes - read_process_memory_bytes(_USAGE_COUNTERS[source]))
         if self._link.config.memory_limit_bytes:
             # The reply arrives before the next page.
             self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)

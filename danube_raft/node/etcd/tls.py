@@ -19,7 +19,7 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.certificates import describe_client_rejection, read_revoked_client_serials, server_context
 from danube_raft.config.tls_context import TlsContext
-from danube_raft.config.x509 import earliest_expiry, parse_revoked_serials
+from danube_raft.config.x509 import earliest_expiry, parse_revoked_serials, read_common_name
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.status import CertificateStatus
 
@@ -126,14 +126,6 @@ class Certificates:
 
 
 def certificate_user(connection: ssl.SSLObject | None, *, prefers_last: bool = False) -> str | None:
-    """The common name in a client's certificate; None if the client has sent no certificate.
-
-    Of several common names, etcd uses the last.
-    """
-    certificate: Any = None if connection is None else connection.getpeercert()
-    if not certificate:
-        return None
-    common_names = [
-        value for subject_rdn in certificate["subject"] for name, value in subject_rdn if name == "commonName"
-    ]
-    return str(common_names[-1 if prefers_last else 0]) if common_names else ""
+    """The common name in a client's certificate; None if the client has sent no certificate."""
+    certificate = None if connection is None else connection.getpeercert()
+    return read_common_name(certificate, prefers_last=prefers_last) if certificate else None

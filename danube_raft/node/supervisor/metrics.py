@@ -26,7 +26,7 @@ from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.system.memory import read_counters
+from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
 from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
@@ -268,7 +268,7 @@ class NodeCollector(Collector):
 def _read_resident_bytes(pid: int) -> int:
     """Return the PSS, or the RSS if the kernel withholds the PSS, as it does from a process with capabilities."""
     pss_kib = read_counters(Path(f"/proc/{pid}/smaps_rollup")).get("Pss")
-    return 1_024 * (pss_kib or read_counters(Path(f"/proc/{pid}/status")).get("VmRSS", 0))
+    return 1_024 * pss_kib if pss_kib else read_process_memory_bytes("VmRSS", pid)
 
 
 def _alarm_metric(report: ProcessStatus) -> Metric:

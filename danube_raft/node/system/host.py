@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_counters
+from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
 
 
@@ -46,7 +46,7 @@ def read_host_diagnostics() -> HostDiagnostics:
     memory_limit = read_memory_limit()
     return {
         "wall_ms": time.time_ns() // 1_000_000,
-        "memory_bytes": 1_024 * read_counters(Path("/proc/self/status")).get("VmRSS", 0),
+        "memory_bytes": read_process_memory_bytes("VmRSS"),
         "memory_left_bytes": memory_limit and memory_limit.free_bytes,
         "descriptors": descriptor_count,
         "descriptors_max": descriptor_limit,

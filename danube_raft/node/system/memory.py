@@ -42,6 +42,11 @@ def read_counters(path: Path) -> dict[str, int]:
     return {name: int(number) for name, number in re.findall(r"^(\w+):?\s+(\d+)", _read_text(path), re.MULTILINE)}
 
 
+def read_process_memory_bytes(counter_name: str, pid: int = 0) -> int:
+    """Return a size in /proc/PID/status, such as `VmRSS`, or 0 if it is unknown. The `pid` 0 is this process."""
+    return 1_024 * read_counters(Path(f"/proc/{pid or 'self'}/status")).get(counter_name, 0)
+
+
 def _read_text(path: Path) -> str:
     with suppress(OSError):
         return path.read_text(errors="replace")
