@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
-import logging
 import os
 import resource
 import signal
@@ -33,8 +32,6 @@ from danube_raft.node.transport.local_edge import LocalEdge, close_context, ipc_
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.node.wiring import build_handler
 from danube_raft.wire.local import FailureReport
-
-log = logging.getLogger("danube_raft.process")
 
 GC_THRESHOLD = 700
 """The number of new objects that starts a garbage collection. It is low, so that each collection is short."""
