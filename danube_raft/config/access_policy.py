@@ -27,3 +27,5 @@ class AccessPolicy(NamedTuple):
     """Whether a verified certificate that names no user may read the status, the members and the alarms."""
     uses_last_common_name: bool
     """Whether the last of a certificate's common names is the user."""
+    trusts_stored_peer_urls: bool
+    """Whether the member's stored peer URLs, which `etcdctl member update` changes, overrule its configured address."""

@@ -523,6 +523,7 @@ class Config:
             rejects_certificate_users_in_gateway=is_like_etcd and self.etcd_certificate_users,
             shows_status_to_any_certificate=is_like_etcd,
             uses_last_common_name=is_like_etcd,
+            trusts_stored_peer_urls=is_like_etcd,
         )
 
     @property

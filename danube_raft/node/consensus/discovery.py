@@ -106,7 +106,8 @@ class Discovery(Collaborator):
         self._has_reported_missing_reservation = False
         self._is_connectable = is_address(self._address)
         self._has_sent_join = False
-        self._follows_peer_urls = self._config.etcd_access_rules and has_peer_url(own_row.peer_urls, self._address)
+        policy = self._config.access_policy
+        self._follows_peer_urls = policy.trusts_stored_peer_urls and has_peer_url(own_row.peer_urls, self._address)
         self._next_probe_at = self._next_join_due_at = 0
         self._exit_at = NEVER
         self._key_recipients: set[str] | None = None

@@ -298,7 +298,7 @@ class MemberRequests(Collaborator):
             new_node.raft_addr: new_node.seed_nodes,
         }
         seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
-        if self._state.config.etcd_access_rules:
+        if self._state.config.access_policy.trusts_stored_peer_urls:
             # Its seeds are the stored members, which do not show what it would do with an empty disk.
             seeds.pop(self._state.config.raft_address)
         for address, seed_addresses in seeds.items():
