@@ -50,6 +50,7 @@ from danube_raft.kv.results import (
     RESULT_FIELDS_INDEX,
     Result,
     iter_records,
+    limit_error,
     rejection_result,
     without_records,
 )
@@ -493,6 +494,10 @@ class Machine(ReplicatedState):
     def _confirm_feature_level(self, _op: cluster_ops.ConfirmFeatureLevelOp) -> EmptyResult:
         self.unconfirmed_members.discard(self._origin_node_id)
         return EmptyResult()
+
+    @cluster_ops.RejectOp.handler(_handlers)
+    def _reject(self, op: cluster_ops.RejectOp) -> EmptyResult:
+        raise limit_error(op)
 
     # ---------------------------------------------------------------- shared by commands
 

@@ -17,6 +17,7 @@ from danube_raft import errors
 from danube_raft.kv import accounts, limits, users
 from danube_raft.kv.record import Record
 from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.limits import LEVEL_2_MAX_READ_BYTES, LEVEL_2_MAX_READ_RECORDS, MAX_READ_BYTES, MAX_READ_RECORDS
 from danube_raft.wire.records import KEY
@@ -94,6 +95,12 @@ def rejection_result(error: errors.DanubeRaftError, revision: int) -> Result:
     return error.code, revision, (error.details,)
 
 
+def limit_error(rejection: RejectOp) -> errors.Rejected:
+    """Return the error for a request that exceeds a node's limit. Its details are the limit."""
+    error_type = errors.RequestTooLarge if rejection.is_size_limit else errors.TooManyOperations
+    return error_type(error_message(error_type.code, rejection.limit), rejection.limit)
+
+
 def tuple_fields_size_bytes(fields: WireArray) -> int:
     """Return how much the tuples among a result's fields add to the size of the state, or 0 if there are none."""
     return sum([_value_bytes(field) for field in fields if type(field) is tuple])
@@ -140,6 +147,10 @@ _MESSAGES_BY_CODE = {
     ),
 }
 """Messages that do not depend on the details, by error code."""
+_LIMIT_UNITS_BY_CODE = {
+    errors.RequestTooLarge.code: "bytes (max_request_bytes)",
+    errors.TooManyOperations.code: "conditions or steps in a list (max_txn_ops)",
+}
 
 
 def error_message(code: int, details: Any) -> str:
@@ -149,14 +160,15 @@ def error_message(code: int, details: Any) -> str:
             return f"the history is already compacted to revision {revision}"
         case errors.FutureRevision.code, revision:
             return f"the store is at revision {revision}"
+        case errors.RequestTooLarge.code | errors.TooManyOperations.code, int(limit):
+            return f"the request is over a node's limit of {limit} {_LIMIT_UNITS_BY_CODE[code]}"
         case errors.InvalidArgument.code, int(remaining_ids):
             return f"the counter has {remaining_ids} IDs left"
         case errors.InvalidArgument.code | errors.LeaseNotFound.code, str(problem):
             return _MESSAGES_BY_DETAILS[problem]
-        case errors.NoSpace.code, "alarm":
-            return "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"
-        case errors.Rejected.code, "alarm":
-            return "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
+        case errors.NoSpace.code | errors.Rejected.code, "alarm":
+            alarm = "NOSPACE" if code == errors.NoSpace.code else "CORRUPT"
+            return f"the write was rejected because the alarm {alarm} is active; `etcdctl alarm disarm` clears it"
         case errors.PermissionDenied.code, "lease keys":
             return LEASE_DENIED_MESSAGE
         case errors.LeaseExists.code, lease:

@@ -349,3 +349,16 @@ class RaiseFeatureLevelOp(InternalWrite[EmptyResult], name="raise_feature_level"
 
 class ConfirmFeatureLevelOp(InternalWrite[EmptyResult], name="confirm_feature_level"):
     """Confirm that the sending node has applied the rise of the level. Result: nothing."""
+
+
+# ---------------------------------------------------------------- request limits
+
+
+class RejectOp(InternalWrite[EmptyResult], name="reject", requires=permissions.ANY_WRITER):
+    """Take the place of a write that exceeds a node's `max_request_bytes` or `max_txn_ops`, under the write's serial.
+
+    It needs `features.LARGE_REQUESTS`, as the write does. Result: always an error.
+    """
+
+    limit: PositiveArg
+    is_size_limit: BoolArg

@@ -7,9 +7,9 @@ The settings `max_request_bytes` and `max_txn_ops` may differ between members:
 
 - They decide only what a node admits. Every node replicates and applies whatever fits the ceilings here.
 - Below `features.LARGE_REQUESTS`, no node admits more than the defaults (`feature_gate.py`).
-- Every node admits a native request that fits the defaults, so only the etcd port can have lower limits. Its clients
-  do not deduplicate retries. A native client would mistake the rejection of a retry for the outcome of its write.
-- Above the defaults, a rejection describes only the responding node.
+- Every node admits a native request that fits the defaults, so that clients need not query its limits. Only the etcd
+  port can have lower limits.
+- The rejection of a write with a serial goes through the log, so it holds for all attempts (`admission.py`).
 """
 
 from __future__ import annotations

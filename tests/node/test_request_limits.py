@@ -1,6 +1,7 @@
 """Members with different request limits, and the rules that keep a large request from harming them."""
 
 from dataclasses import replace
+from itertools import permutations, product
 
 import pytest
 from authenticated_kv import AuthenticatedKv
@@ -14,6 +15,7 @@ from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import features
+from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
 
 RAISED = Config(max_request_bytes=32 * MIB, max_txn_ops=1_000)
@@ -34,18 +36,57 @@ def serving_node(config, node_type=SteppedNode):
     return node
 
 
-@pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
-def test_member_with_lower_limit_applies_write_and_serves_its_retry(write, error):
-    configs = RAISED, Config(), Config()
+def start_cluster(*configs):
     cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number, config in enumerate(configs, 1)], 1_000)
     cluster.await_leader()
     cluster.advance(3_000)
+    return cluster
+
+
+@pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
+def test_all_attempts_of_a_write_agree_despite_unequal_limits(write, error):
+    """Released clients report the statuses 2 to 10 as "never applied", whatever became of earlier attempts."""
+    cluster = start_cluster(RAISED, Config(), Config())
     raised, default, _ = cluster.running_nodes()
-    assert cluster.call(default, *write, client_id=7, serial=1)[0] == error.code
-    response = cluster.call(raised, *write, client_id=7, serial=1)
-    cluster.advance(200)
-    assert (response[0], default.machine.revision) == (0, raised.machine.revision)
-    assert cluster.call(default, *write, client_id=7, serial=1) == response
+    statuses = []
+    for serial, (nodes, is_concurrent) in enumerate(product(permutations((raised, default)), (False, True)), 1):
+        revision, request_ids = raised.machine.revision, []
+        for node in nodes:
+            request_ids.append(node.send(*write, client_id=7, serial=serial))
+            if not is_concurrent:
+                cluster.advance(100)
+        cluster.advance(100)
+        (first,), (second,) = map(ClusterNode.pop_replies, nodes, request_ids)
+        assert (first[REPLY_STATUS], first[REPLY_RESULT:]) == (second[REPLY_STATUS], second[REPLY_RESULT:])
+        assert default.machine.revision == raised.machine.revision == revision + (first[REPLY_STATUS] == 0)
+        statuses.append(first[REPLY_STATUS])
+    assert statuses[::2] == [0, error.code]
+
+
+def test_user_gets_the_limit_only_for_a_permitted_write(tmp_path):
+    node = AuthenticatedKv(tmp_path)
+    node.write("raise_feature_level", features.LARGE_REQUESTS)
+    keys = node.add_user("alice", write=("/",)), node.add_user("bob", read=("/",))
+    for request_id, key in enumerate(keys, 1):
+        node.send_and_run(LARGE_TXN[0], request_id, *LARGE_TXN[1:], key=key, client_id=7, serial=1)
+    assert node.replies(2)[0][0] == errors.PermissionDenied.code
+    node.settle()
+    (reply,) = node.replies(1)
+    assert (reply[0], "limit of 128" in str(reply)) == (errors.TooManyOperations.code, True)
+    assert node.machine.sessions.may_have_applied_request((keys[0], 7), 1)
+
+
+def test_exposed_node_rejects_enabling_auth_only_through_the_log(monkeypatch):
+    node = serving_node(Config())
+    assert (
+        node.call("user_create", "root", b"hash", bytes(32))[0] == node.call("user_grant_role", "root", "root")[0] == 0
+    )
+    monkeypatch.setattr(Config, "is_exposed", True)
+    assert node.call("auth_enable")[0] == errors.InvalidArgument.code
+    assert node.call("auth_enable", client_id=7, serial=1)[0] == errors.Timeout.code
+    node.machine.users.accounts.exposed_members.add(node.node_id)
+    assert node.call("auth_enable", client_id=7, serial=1)[0] == errors.InvalidArgument.code
+    assert node.machine.sessions.may_have_applied_request(7, 1)
 
 
 @pytest.mark.parametrize(("write", "error"), LARGE_WRITES)
@@ -54,6 +95,8 @@ def test_large_write_waits_for_its_feature_level(write, error):
         node = serving_node(config)
         node.machine.set_feature_level(features.LARGE_REQUESTS - 1)
         assert node.call(*write)[0] == expected_error.code
+        # The node may lag, and another node may have admitted an earlier attempt.
+        assert node.call(*write, client_id=7, serial=1)[0] == errors.ProtocolVersion.code
 
 
 def test_lowered_limits_do_not_apply_to_native_clients():

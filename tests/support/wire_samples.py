@@ -95,6 +95,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "digest_report": ((7, 1, b"s" * 32, 2), (7, 1, b"s" * 32, 2)),
     "raise_feature_level": ((2,), (2,)),
     "confirm_feature_level": ((), ()),
+    "reject": ((128, False), (128, False)),
     "get": (("/a",), ("/a", None, False, None)),
     "read_txn": (((), (("get", "/a"),)), ((), (("get", "/a"),), (), None)),
     "range": (("/a", 10), ("/a", 10, None, None, False, False, False, None, None, False, False, None)),

@@ -151,7 +151,7 @@ def test_message_is_recognized_as_request_by_valid_request_id_alone():
 def test_operations_have_expected_read_write_or_internal_kind():
     kinds = {op: client.operation_kind(op) for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
-        "expire", "quota_init", "digest_report", "announce", "raise_feature_level", "confirm_feature_level",
+        "expire", "quota_init", "digest_report", "announce", "raise_feature_level", "confirm_feature_level", "reject",
     ]  # fmt: skip
     assert {op for op, kind in kinds.items() if kind == READ} == {
         "get",

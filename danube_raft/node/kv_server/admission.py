@@ -8,6 +8,9 @@
 - A write is rejected if it is too large, the disk is nearly full, or the store fills the memory (`memory_monitor.py`).
   Commands that free space or keep leases alive are rejected only by a node that was started on a full disk. Disk space
   and memory are not checked at apply time, because they differ between replicas, which would diverge.
+- Clients take the statuses 2 to 10 for the outcome of all attempts of a write. Another node may have admitted an
+  earlier attempt, so this node's settings never cause such a status for a write with a serial. The node proposes
+  `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
 - A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
@@ -28,13 +31,12 @@ from danube_raft.errors import (
     InvalidArgument,
     NoLeader,
     NoSpace,
-    RequestTooLarge,
-    TooManyOperations,
+    Timeout,
 )
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
-from danube_raft.kv.results import EXPOSED_NODE_MESSAGE
+from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
 from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
@@ -46,7 +48,6 @@ from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
-    CLIENT_ID,
     CONSISTENCY,
     MIN_REVISION,
     MIN_REVISION_CLUSTER_ID,
@@ -55,6 +56,7 @@ from danube_raft.wire.client import (
     STALE,
     parse_operation,
 )
+from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
@@ -121,8 +123,8 @@ class Admission(Service):
         self.subscribe_to_applied_entries()
         self.wake(self._client_port_open_deadline)
 
-    def check(self, request: ClientRequest) -> None:
-        """Raise an error if the request cannot be admitted."""
+    def check(self, request: ClientRequest) -> RejectOp | None:
+        """Raise an error if the request cannot be admitted, or return a rejection to propose in its place."""
         if self._shutdown_deadline != NEVER:
             raise NoLeader("this node is shutting down; try another node")
         min_revision, cluster_id = request.fields[MIN_REVISION], self._replica.identity.cluster_id
@@ -135,52 +137,42 @@ class Admission(Service):
         op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
+        rejection = None
         if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
-            self._check_request_limits(request, op_kind == WRITE)
+            rejection = self._find_exceeded_limit(request, op_kind == WRITE)
+            if rejection is not None and (op_kind != WRITE or request.fields[SERIAL] is None):
+                raise limit_error(rejection)
         if op_kind == WRITE:
             if self._replica.machine.feature_level < FEATURE_LEVEL:
                 self._check_feature_level(request)
-            # The state machine rejects it too, but only after this node has announced that it is exposed.
-            if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
-                raise InvalidArgument(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
+            if request.fields[OP] == "auth_enable":
+                self._check_can_enable_auth(request.fields[SERIAL] is not None)
         if self.caught_up or op_kind not in (READ, WATCH, WRITE):
-            return
+            return rejection
         can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
         if not (can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
+        return None
 
-    def _check_request_limits(self, request: ClientRequest, is_write: bool) -> None:
-        """Raise RequestTooLarge or TooManyOperations if the request exceeds this node's limits (`wire/limits.py`)."""
+    def _find_exceeded_limit(self, request: ClientRequest, is_write: bool) -> RejectOp | None:
+        """Return the rejection of a request that exceeds this node's limits (`wire/limits.py`), or None."""
         op = parse_operation(request.fields)
-        op_count = longest_list_length(op) if isinstance(op, TxnOp | ReadTxnOp) else 0
-        is_too_large = is_write and request.size > self._max_request_bytes
-        if not is_too_large and op_count <= self._max_txn_ops:
-            return
-        if request.size <= MAX_COMMAND_BYTES and self._is_admitted_elsewhere(request, is_write):
-            return
-        if is_too_large:
-            raise RequestTooLarge(
-                f"the request has {request.size} bytes, over the limit of {self._max_request_bytes} (max_request_bytes)"
-            )
-        raise TooManyOperations(
-            f"the transaction has {op_count} conditions or steps in a list, over the limit of {self._max_txn_ops} "
-            "(max_txn_ops)"
-        )
+        if is_write and request.size > self._max_request_bytes:
+            rejection = RejectOp(limit=self._max_request_bytes, is_size_limit=True)
+        elif isinstance(op, TxnOp | ReadTxnOp) and longest_list_length(op) > self._max_txn_ops:
+            rejection = RejectOp(limit=self._max_txn_ops, is_size_limit=False)
+        else:
+            return None
+        # The etcd port has applied the limits in etcd's terms.
+        is_from_etcd_port = any(unpack_caller(request.envelope)) and self._access.can_forward_client_host(request.key)
+        return None if is_from_etcd_port and request.size <= MAX_COMMAND_BYTES else rejection
 
-    def _is_admitted_elsewhere(self, request: ClientRequest, is_write: bool) -> bool:
-        """Whether the etcd port has applied the limits in etcd's terms, or this is the retry of an applied write."""
-        if any(unpack_caller(request.envelope)) and self._access.can_forward_client_host(request.key):
-            return True
-        if not is_write:
-            return False
-        client_id, serial = request.fields[CLIENT_ID] or 0, request.fields[SERIAL]
-        if serial is None:
-            return False
-        # The write of an admin has no access key in its session.
-        sessions = self._replica.machine.sessions
-        return any(
-            sessions.may_have_applied_request(session, serial) for session in (client_id, (request.key, client_id))
-        )
+    def _check_can_enable_auth(self, has_serial: bool) -> None:
+        """Raise an error if this node is exposed, unless the state machine already rejects `auth_enable` for that."""
+        replica = self._replica
+        if replica.config.is_exposed and replica.identity.node_id not in replica.machine.users.accounts.exposed_members:
+            # A client retries after Timeout, until this node has announced that it is exposed (`etcd_url.py`).
+            raise (Timeout if has_serial else InvalidArgument)(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
 
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""

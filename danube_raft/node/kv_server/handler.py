@@ -347,9 +347,12 @@ class KvServer(Handler):
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve, queue or reject a request."""
         try:
-            self.admission.check(request)
+            rejection = self.admission.check(request)
             if request.key:
                 self.access.check(request)
+            if rejection is not None:
+                self.writes.propose_rejection(request, rejection)
+                return
             if request.size >= MIN_LARGE_TXN_BYTES:
                 self._report_progress()
             self.admission.check_space(request)

@@ -48,8 +48,9 @@ from danube_raft.node.kv_server.requests import (
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
+from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
-from danube_raft.wire.commands import NAME, Command, build_command, pack_batch, to_command
+from danube_raft.wire.commands import ARGUMENTS, NAME, Command, build_command, pack_batch, to_command
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
@@ -410,6 +411,13 @@ class WriteService(Service):
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Propose a client's write at the end of this event-loop iteration. Raises Overloaded."""
         self.batches.add(self.build_command(request), request.size, request)
+        self.wake()
+
+    def propose_rejection(self, request: ClientRequest, rejection: RejectOp) -> None:
+        """Propose `rejection` in place of a client's write, with the write's session and serial. Raises Overloaded."""
+        _, session, serial, low_water = self.build_command(request)[:ARGUMENTS]
+        command = build_command(rejection, session=session, serial=serial, low_water=low_water)
+        self.batches.add(command, len(codec.pack(command)), request)
         self.wake()
 
     def build_command(self, request: ClientRequest) -> Command:

@@ -129,7 +129,8 @@ def test_write_permission_is_rechecked_on_apply(node, op):
     """A node that has not applied a revocation, or does not check, still proposes the write."""
     for kind, key in add_user_per_level(node).items():
         revision = node.machine.revision
-        if kind < REQUIRED_LEVEL.get(op, ADMIN_LEVEL + 1):
+        # A node proposes `reject` in the session of the user whose write it replaces.
+        if kind < REQUIRED_LEVEL.get(op, WRITER if op == "reject" else ADMIN_LEVEL + 1):
             with pytest.raises(PermissionDenied):
                 node.machine.users.authorize(key, OPERATIONS[op].parse(REQUESTS[op][1]))
         else:
