@@ -43,6 +43,12 @@ def is_bolt_file(file_head: bytes) -> bool:
     return any(file_head.startswith(magic, offset + PAGE_HEADER.size) for offset in (0, *PAGE_SIZES))
 
 
+def declared_file_bytes(file_head: bytes) -> int:
+    """The size of the pages in use, according to the meta pages in the first `FILE_HEAD_BYTES` of a file, or 0."""
+    metas = [BoltMeta.unpack(file_head[offset + PAGE_HEADER.size :][:META_BYTES]) for offset in (0, *PAGE_SIZES)]
+    return max((meta.page_count * meta.page_bytes for meta in metas if meta is not None), default=0)
+
+
 class BoltReader:
     """An open file.
 

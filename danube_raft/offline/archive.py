@@ -1,8 +1,9 @@
 """Reads a snapshot or a dump from a gzip file, or from a zip file with one entry, as k3s writes it.
 
 - The format is detected from the content, never from the file name.
-- Decompression is streamed, and stops at the size limit of the expected content. Unexpected content is rejected after
-  its first chunk.
+- Decompression is streamed. Unexpected content is rejected after its first chunk.
+- A snapshot has no fixed size limit. It must end where its own structure declares, and fit the free space in $TMPDIR.
+  The compression ratio is no sign of a bomb, because a store of repetitive values compresses just as well.
 - A truncated or corrupt archive raises Corrupt. A format that is recognized but not supported raises InvalidArgument,
   because the file may well be intact.
 
@@ -13,17 +14,26 @@ from __future__ import annotations
 
 import errno
 import gzip
+import shutil
+import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import IO, Final, NamedTuple
+from functools import partial
+from typing import IO, Final, NamedTuple, cast
 
 from danube_raft.errors import Corrupt, InvalidArgument
-from danube_raft.etcd_file.bolt_reader import is_bolt_file
-from danube_raft.storage.snapshot_file import MAGIC
+from danube_raft.etcd_file.bolt_reader import declared_file_bytes, is_bolt_file
+from danube_raft.storage.snapshot_file import MAGIC, read_until_footer
 
 CHUNK_BYTES: Final = 1 << 20
+MAX_DUMP_BYTES: Final = 1 << 30
+"""A dump is held in memory."""
+MAX_BOLT_PREALLOCATION_BYTES: Final = 32 << 20
+"""bbolt extends its file ahead of the pages in use. It either doubles the size, or adds 16 MiB."""
+RESERVED_SPACE_DIVISOR: Final = 10
+"""A tenth of the free space stays free, because a node may be on the same disk."""
 GZIP: Final = "gzip"
 ZIP: Final = "zip"
 AGE: Final = "age encryption"
@@ -58,8 +68,6 @@ class ContentType(NamedTuple):
     name: str
     matches_leading_bytes: Callable[[bytes], bool]
     """Whether a file that starts with these bytes is of this kind."""
-    max_bytes: int
-    """The size at which decompression stops."""
     load_command: str
     """The command that loads such a file."""
 
@@ -72,17 +80,13 @@ def _is_snapshot(file_head: bytes) -> bool:
 SNAPSHOT_CONTENT: Final = ContentType(
     "a snapshot",
     _is_snapshot,
-    16 << 30,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )
-"""The limit is twice the highest quota that etcd recommends, because its pages may be only half full."""
 DUMP_CONTENT: Final = ContentType(
     "JSON",
     lambda file_head: file_head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
-    1 << 30,
     "`danube-raft import`",
 )
-"""The limit is lower, because a dump is held in memory."""
 
 
 def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterator[bytes] | None:
@@ -118,23 +122,49 @@ def _detect_format(file_head: bytes) -> str:
 
 def _decompress(source: IO[bytes], name: str, file_format: str, expected_type: ContentType) -> Iterator[bytes]:
     archive_label = f"the {file_format} file {name}"
-    with (
-        _report_corruption(archive_label),
-        gzip.GzipFile(fileobj=source, mode="rb")
-        if file_format == GZIP
-        else _open_only_zip_entry(source, archive_label) as content_stream,
-    ):
-        chunk, total_bytes = content_stream.read(CHUNK_BYTES), 0
-        _check_content(chunk, archive_label, expected_type)
-        while chunk:
-            total_bytes += len(chunk)
-            if total_bytes > expected_type.max_bytes:
-                raise InvalidArgument(
-                    f"{archive_label} expands to more than {expected_type.max_bytes} bytes; if you trust it, "
-                    "unpack it first"
-                )
-            yield chunk
-            chunk = content_stream.read(CHUNK_BYTES)
+    open_content = _open_gzip_content if file_format == GZIP else _open_only_zip_entry
+    with _report_corruption(archive_label), open_content(source, archive_label) as (stream, declared_bytes):
+        file_head = stream.read(CHUNK_BYTES)
+        _check_content(file_head, archive_label, expected_type)
+        stream.seek(0)
+        chunks: Iterator[bytes] = iter(partial(stream.read, CHUNK_BYTES), b"")
+        if expected_type is DUMP_CONTENT:
+            chunks = _limit_size(chunks, declared_bytes, MAX_DUMP_BYTES, archive_label)
+        elif file_head.startswith(MAGIC):
+            chunks = _limit_to_free_space(read_until_footer(stream, name), declared_bytes)
+        else:
+            used_bytes = declared_file_bytes(file_head)
+            chunks = _limit_size(chunks, declared_bytes, 2 * used_bytes + MAX_BOLT_PREALLOCATION_BYTES, archive_label)
+            chunks = _limit_to_free_space(chunks, max(declared_bytes, used_bytes))
+        yield from chunks
+        # This read also verifies the archive's checksum.
+        if stream.read(1):
+            raise Corrupt(f"{archive_label} has data after the end of its snapshot, or a corrupt frame")
+
+
+def _limit_size(chunks: Iterator[bytes], declared_bytes: int, max_bytes: int, archive_label: str) -> Iterator[bytes]:
+    error = InvalidArgument(f"{archive_label} expands to more than {max_bytes} bytes; if you trust it, unpack it first")
+    return _raise_above(chunks, declared_bytes, max_bytes, error)
+
+
+def _limit_to_free_space(chunks: Iterator[bytes], declared_bytes: int) -> Iterator[bytes]:
+    usage = shutil.disk_usage(tempfile.gettempdir())
+    # Some file systems report no size.
+    if not usage.total:
+        return chunks
+    max_bytes = usage.free - usage.free // RESERVED_SPACE_DIVISOR
+    error = OSError(errno.ENOSPC, f"it expands to more than {max_bytes} bytes, which is most of the free space")
+    return _raise_above(chunks, declared_bytes, max_bytes, error)
+
+
+def _raise_above(chunks: Iterator[bytes], declared_bytes: int, max_bytes: int, error: Exception) -> Iterator[bytes]:
+    """Yield at most `max_bytes`, and nothing if the content is declared to be larger."""
+    total_bytes = 0
+    for chunk in chunks:
+        total_bytes += len(chunk)
+        if max(total_bytes, declared_bytes) > max_bytes:
+            raise error
+        yield chunk
 
 
 def _check_content(file_head: bytes, archive_label: str, expected_type: ContentType) -> None:
@@ -155,8 +185,15 @@ def _check_content(file_head: bytes, archive_label: str, expected_type: ContentT
 
 
 @contextmanager
-def _open_only_zip_entry(source: IO[bytes], archive_label: str) -> Iterator[IO[bytes]]:
-    """Open the only file in a zip file. Directories and the metadata that macOS adds do not count."""
+def _open_gzip_content(source: IO[bytes], _archive_label: str) -> Iterator[tuple[IO[bytes], int]]:
+    """Yield the content of a gzip file, and 0 for its size, which the format stores only modulo 4 GiB."""
+    with gzip.GzipFile(fileobj=source, mode="rb") as content_stream:
+        yield cast("IO[bytes]", content_stream), 0
+
+
+@contextmanager
+def _open_only_zip_entry(source: IO[bytes], archive_label: str) -> Iterator[tuple[IO[bytes], int]]:
+    """Yield the only file in a zip file, and its size. Directories and the metadata that macOS adds do not count."""
     with zipfile.ZipFile(source) as zip_file:
         entries = [
             entry
@@ -178,7 +215,7 @@ def _open_only_zip_entry(source: IO[bytes], archive_label: str) -> Iterator[IO[b
                 "unpack it first"
             )
         with zip_file.open(entry) as content_stream:
-            yield content_stream
+            yield content_stream, entry.file_size
 
 
 @contextmanager

@@ -24,7 +24,7 @@ import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
@@ -257,6 +257,22 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
         raise _corrupt_error(path, "does not match its SHA-256")
 
 
+def read_until_footer(stream: IO[bytes], name: str) -> Iterator[bytes]:
+    """Yield the bytes of the snapshot `name`, up to the end that its frames declare. Only the header is verified.
+
+    Raises Corrupt, NewerFormat, and the errors of `stream`.
+    """
+    header = stream.read(HEADER_BYTES)
+    _parse_header(name, header, None)
+    yield header
+    length = MAX_FRAME_BYTES
+    while length == MAX_FRAME_BYTES:
+        frame_header = stream.read(_FRAME_HEADER_STRUCT.size)
+        length, _ = _FRAME_HEADER_STRUCT.unpack(frame_header.ljust(_FRAME_HEADER_STRUCT.size, b"\0"))
+        yield frame_header + stream.read(min(length, MAX_FRAME_BYTES))
+    yield stream.read(FOOTER_BYTES)
+
+
 def verify(
     path: ReadableFile, cluster_id: int | None = None, report_progress: Callable[[], None] = lambda: None
 ) -> SnapshotMeta:
@@ -316,7 +332,7 @@ class PayloadReader:
         os.close(self._descriptor)
 
 
-def _parse_header(path: ReadableFile, header: bytes, cluster_id: int | None) -> SnapshotMeta:
+def _parse_header(path: ReadableFile | str, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
         raise _corrupt_error(path, f"is truncated: it has {len(header)} bytes")
     if _CRC_STRUCT.unpack_from(header, _HEADER_STRUCT.size)[0] != crc32(header[: _HEADER_STRUCT.size]):
@@ -350,5 +366,5 @@ def _check_footer(path: ReadableFile, footer: bytes, size: int, frame_count: int
     return footer[-SHA_BYTES:]
 
 
-def _corrupt_error(path: ReadableFile, problem: str) -> Corrupt:
+def _corrupt_error(path: ReadableFile | str, problem: str) -> Corrupt:
     return Corrupt(f"snapshot {path} {problem}")

@@ -5,17 +5,23 @@ import gzip
 import io
 import lzma
 import random
+import shutil
 import sys
 import tarfile
 import tempfile
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 from etcd_files import extract_real_file
 from saved_snapshots import save_snapshot
 
-from danube_raft.errors import Corrupt, InvalidArgument
+from danube_raft.config import MIB
+from danube_raft.errors import Corrupt, DiskFull, InvalidArgument
+from danube_raft.etcd_file import bolt_pages
+from danube_raft.etcd_file.bolt_pages import BoltMeta
 from danube_raft.offline import archive
+from danube_raft.storage.snapshot_file import FOOTER_BYTES, HEADER_BYTES, SnapshotMeta, SnapshotWriter
 
 DUMP = b'{"kvs": [{"key": "L2FyY2hpdmU=", "value": "MQ=="}]}'
 
@@ -155,13 +161,74 @@ def test_error_distinguishes_corrupt_archive_from_corrupt_snapshot(run, uncompre
         assert (result.code, text.format(kind=kind, file=file) in result.err) == (11, True), result.err
 
 
-@pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_decompression_stops_at_the_size_limit(kind):
-    source = io.BytesIO(SUPPORTED[kind](b"{" + bytes(8 * archive.CHUNK_BYTES)))
-    chunks = archive.extract(source, "file", archive.DUMP_CONTENT._replace(max_bytes=2 * archive.CHUNK_BYTES))
-    assert [len(next(chunks)) for _ in range(2)] == [archive.CHUNK_BYTES] * 2
-    with pytest.raises(InvalidArgument, match="expands to more than"):
-        next(chunks)
+def extract_until_error(data, content_type, error_type, match):
+    """Return how many bytes were decompressed before the error."""
+    sizes = []
+    with pytest.raises(error_type, match=match):
+        sizes.extend(map(len, archive.extract(io.BytesIO(data), "file", content_type)))
+    return sum(sizes)
+
+
+def write_native_snapshot(directory, payload_bytes):
+    writer = SnapshotWriter(directory, SnapshotMeta(1, 1, 1))
+    writer.write(bytes(payload_bytes))
+    return (directory / writer.commit().name).read_bytes()
+
+
+def bolt_head(declared_bytes):
+    meta = BoltMeta(bolt_pages.MAGIC, bolt_pages.VERSION, 4_096, 0, 2, 0, 0, declared_bytes // 4_096, 1)
+    return (bytes(bolt_pages.PAGE_HEADER.size) + meta.pack()).ljust(MIB, b"\0")
+
+
+@pytest.fixture
+def set_free_space(monkeypatch):
+    return lambda free: monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=free, free=free))
+
+
+@pytest.mark.parametrize(("kind", "expected_bytes"), [("gzip", 2 * MIB), ("zip", 0)])
+def test_dump_stops_at_its_size_limit(kind, expected_bytes, monkeypatch):
+    monkeypatch.setattr(archive, "MAX_DUMP_BYTES", 2 * MIB)
+    data = SUPPORTED[kind](b"{" + bytes(3 * MIB))
+    assert extract_until_error(data, archive.DUMP_CONTENT, InvalidArgument, "expands to more than") == expected_bytes
+
+
+@pytest.mark.parametrize("payload_bytes", [0, 1, MIB - 1, MIB, MIB + 1, 2 * MIB])
+def test_snapshot_is_extracted_up_to_its_footer_and_no_further(tmp_path, payload_bytes):
+    snapshot = write_native_snapshot(tmp_path, payload_bytes)
+    data = gzip.compress(snapshot, 1)
+    assert b"".join(archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT_CONTENT)) == snapshot
+    bomb = data + gzip.compress(bytes(MIB), 1) * 100
+    assert extract_until_error(bomb, archive.SNAPSHOT_CONTENT, Corrupt, "after the end") <= len(snapshot) + 8
+
+
+def test_etcd_snapshot_stops_soon_after_its_declared_size():
+    bomb = gzip.compress(bolt_head(MIB), 1) + gzip.compress(bytes(MIB), 1) * 100
+    assert extract_until_error(bomb, archive.SNAPSHOT_CONTENT, InvalidArgument, "expands to more than") == 34 * MIB
+
+
+def test_snapshot_never_fills_the_temporary_directory(run, tmp_path, store_file, set_free_space):
+    snapshot = write_native_snapshot(tmp_path, 2 * MIB)
+    set_free_space(len(snapshot))
+    for data, max_bytes in (
+        (gzip.compress(snapshot, 1), 0.9 * len(snapshot)),
+        (make_zip(snapshot), 0),
+        (gzip.compress(bolt_head(1 << 40), 1), 0),
+    ):
+        assert extract_until_error(data, archive.SNAPSHOT_CONTENT, OSError, "free space") <= max_bytes
+    result = run("snapshot", "status", store_file(data))
+    assert (result.code, "set TMPDIR" in result.err) == (DiskFull.exit_code, True), result.err
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["native", "etcd"])
+def test_snapshot_of_17_gib_is_extracted(tmp_path, set_free_space, kind):
+    """The members of a gzip file are concatenated, so one compressed frame stands for all of them."""
+    set_free_space(1 << 40)
+    snapshot = write_native_snapshot(tmp_path, MIB)
+    parts = snapshot[:HEADER_BYTES], snapshot[HEADER_BYTES:-FOOTER_BYTES], snapshot[-FOOTER_BYTES:]
+    head, body, tail = parts if kind == "native" else (bolt_head(17 << 30), bytes(MIB), b"")
+    data = gzip.compress(head) + gzip.compress(body) * (17 << 10) + gzip.compress(tail)
+    assert sum(map(len, archive.extract(io.BytesIO(data), "file", archive.SNAPSHOT_CONTENT))) > 17 << 30
 
 
 def test_snapshot_containing_tar_magic_is_not_detected_as_tar():
