@@ -76,7 +76,8 @@ def save_to_target(
             ProgressBar("storing and verifying the backup"),
             closing(read_snapshot_chunks(snapshot_path, meta.sha256, recipients)) as chunks,
         ):
-            checksum = store_verified(location, chunks, name, unfinished_name(meta.cluster_id, secrets.randbits(53)))
+            temporary_name = unfinished_name(meta.cluster_id, secrets.randbits(53))
+            checksum = store_verified(location, chunks, name, temporary_name, meta.size)
         address = target if is_file_or_stream else location.address(name)
         if not recipients and _has_encrypted_backup(location):
             warn(

@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Store
 
 PART_BYTES = 5 << 20
-"""The size of an uploaded part and of a downloaded range. S3 accepts no smaller parts, and at most 10,000."""
+"""The size of a downloaded range, and the minimum size of an uploaded part. S3 accepts no smaller parts."""
+MAX_PARTS = 9_000
+"""S3 accepts 10,000 parts. The rest is a margin for the overhead of encryption."""
 MAX_REPLAYED_PARTS = 4
 """obstore reads fewer parts than this before it reports that the server has rejected the first parts."""
 REQUEST_TIMEOUT = timedelta(minutes=2)
@@ -116,6 +118,7 @@ class S3Prefix:
         self._bucket, self._prefix = parse_url(url)
         self._on_progress = on_progress
         self._store = _create_store(self._bucket)
+        self._part_bytes = PART_BYTES
         self._upload_id = ""
         """The random ID that the latest `write` has stored in the metadata of its object."""
 
@@ -192,9 +195,13 @@ class S3Prefix:
                 self._on_progress()
                 yield bytes(response.bytes())
 
+    def enlarge_parts(self, object_bytes: int) -> None:
+        """Let `write` and `copy` upload objects of up to this size, before encryption."""
+        self._part_bytes = max(self._part_bytes, -(-object_bytes // MAX_PARTS))
+
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace an object. If `chunks` raises an error, the upload is not completed."""
-        source = _ReplayableChunks(chunks, MAX_REPLAYED_PARTS * PART_BYTES)
+        source = _ReplayableChunks(chunks, MAX_REPLAYED_PARTS * self._part_bytes)
 
         def report_progress() -> Iterator[bytes]:
             for chunk in source:
@@ -206,7 +213,11 @@ class S3Prefix:
             # After an error, obstore aborts the multipart upload if it can still reach the server.
             with self._convert_errors("write", name):
                 store.put(
-                    self._key(name), report_progress(), attributes=attributes, chunk_size=PART_BYTES, max_concurrency=2
+                    self._key(name),
+                    report_progress(),
+                    attributes=attributes,
+                    chunk_size=self._part_bytes,
+                    max_concurrency=2,
                 )
 
         self._upload_id = secrets.token_hex(16)

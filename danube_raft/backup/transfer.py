@@ -94,13 +94,18 @@ class _ChunkHasher:
 
 
 def store_verified(
-    location: BackupDirectory | S3Prefix, chunks: Iterable[bytes], name: str, temporary_name: str
+    location: BackupDirectory | S3Prefix,
+    chunks: Iterable[bytes],
+    name: str,
+    temporary_name: str,
+    snapshot_bytes: int = 0,
 ) -> FileChecksum:
     """Store and verify the file `name`. Raises Corrupt, and the errors of `location` and `chunks`.
 
-    Only a directory uses `temporary_name`.
+    Only a directory uses `temporary_name`, and only S3 uses `snapshot_bytes`, the size before encryption.
     """
     if isinstance(location, S3Prefix):
+        location.enlarge_parts(snapshot_bytes)
         return (_replace_object if _has_object(location, name) else _create_object)(location, chunks, name)
     try:
         checksum = _write_verified(location, chunks, temporary_name)
@@ -141,6 +146,7 @@ def _undo_create(location: S3Prefix, name: str) -> bool:
 def _replace_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
     # Retention ignores this name, and `snapshot list` mentions it.
     copy_name, previous = f"{name}.previous-{secrets.token_hex(4)}", _read_checksum(location, name)
+    location.enlarge_parts(previous.size_bytes)
     try:
         location.copy(name, copy_name)
         _verify(location, copy_name, previous)

@@ -268,3 +268,14 @@ def test_retention_fails_if_listing_lacks_the_new_backup(mock_s3):
     with pytest.raises(DanubeRaftError, match="lacks the new backup"):
         delete_expired_files(S3Prefix(URL), 7, backup_name(7, 1), 1)
     assert mock_s3.objects == {f"p/{NAME}": b"old"}
+
+
+def test_large_backup_stays_within_the_number_of_parts(mock_s3, monkeypatch):
+    monkeypatch.setattr(s3_module, "MAX_PARTS", 4)
+    for size_bytes, expected_part_count in ((1_000, 4), (250, 4 + 1)):
+        operations = []
+        mock_s3.choose_fault = operations.append
+        store_verified(S3Prefix(URL), [b"x"] * size_bytes, NAME, TEMPORARY_NAME, size_bytes)
+        # The second backup replaces the first, which is copied beforehand.
+        assert operations.count("upload_part") == expected_part_count
+        assert mock_s3.objects == {f"p/{NAME}": b"x" * size_bytes}

@@ -47,7 +47,6 @@ from danube_raft.wire.cluster_operations import (
     StatusOp,
 )
 from danube_raft.wire.codec import as_named_tuple
-from danube_raft.wire.limits import LEVEL_4_MAX_QUOTA_BYTES
 from danube_raft.wire.status import NodeStatus
 
 MAX_SNAPSHOT_CALLS: Final = 8
@@ -150,7 +149,9 @@ async def _request_snapshot(client: Client, index: int) -> SnapshotTakeResult:
 
 async def _await_snapshot_file(client: Client, index: int) -> Path:
     """Wait for a snapshot that includes the entry `index`, and return its file."""
-    timeout_s = client.link.config.snapshot_timeout_ms(LEVEL_4_MAX_QUOTA_BYTES) / 1_000
+    state_bytes = (await _read_status(client)).get("state_memory_bytes", 0)
+    # The snapshot may have to wait for one that is already being taken.
+    timeout_s = 2 * client.link.config.snapshot_timeout_ms(state_bytes) / 1_000
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while True:

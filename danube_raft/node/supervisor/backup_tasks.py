@@ -23,6 +23,7 @@ from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, prepare_child, read_request, send_message
+from danube_raft.storage.files import convert_os_errors
 
 
 class BackupTasks:
@@ -49,8 +50,13 @@ class BackupTasks:
         """Store the snapshot as a backup. Returns the backup's name, address, size and SHA-256."""
         recipients = self._read_recipients()
         name = backup_name(cluster_id, started_at, is_encrypted=bool(recipients))
-        with closing(read_snapshot_chunks(Path(snapshot_path), bytes.fromhex(sha256), recipients)) as chunks:
-            checksum = store_verified(self._location, chunks, name, unfinished_name(cluster_id, node_id))
+        path = Path(snapshot_path)
+        with convert_os_errors(path, "read"):
+            snapshot_bytes = path.stat().st_size
+        with closing(read_snapshot_chunks(path, bytes.fromhex(sha256), recipients)) as chunks:
+            checksum = store_verified(
+                self._location, chunks, name, unfinished_name(cluster_id, node_id), snapshot_bytes
+            )
         return name, self._location.address(name), *checksum
 
     def apply_retention(self, cluster_id: int, new_name: str, keep_count: int) -> None:
