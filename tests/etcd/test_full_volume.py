@@ -129,6 +129,33 @@ def test_delete_and_compact_free_a_full_quota(tmp_path):
         assert "header" in put(address, "key")
 
 
+def recover_from_full_quota(address, has_later_delete):
+    """Follow etcd's guide for NOSPACE, and return what each step shows."""
+    assert put_until_rejected(address)[1] == NO_SPACE
+    revision = int(post_json(address, "kv/deleterange", key="MQ==", range_end="AA==")["header"]["revision"])
+    if has_later_delete:
+        post_json(address, "kv/deleterange", key="MA==")
+    responses = [post_json(address, "kv/compaction", revision=revision + offset) for offset in (0, 0, 1 + has_later_delete)]
+    responses += [post_json(address, "kv/range", key="MA==", revision=number) for number in (revision - 1, 0)]
+    responses.append(post_json(address, "maintenance/defragment"))
+    for alarm in list_alarms(address):
+        post_json(address, "maintenance/alarm", action="DEACTIVATE", **alarm)
+    responses.append(put(address, "key"))
+    return [(response.get("message"), response.get("count")) for response in responses], list_alarms(address)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_later_delete", [False, True])
+def test_full_quota_is_recovered_as_in_etcd(tmp_path, find_executable, has_later_delete):
+    with running_etcd(find_executable, tmp_path / "etcd", None, [f"--quota-backend-bytes={MIB}"]) as address:
+        expected = recover_from_full_quota(address, has_later_delete)
+    print(expected)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with RealNode(tmp_path / "data", etcd_listen=address, quota_bytes=MIB):
+        await_port(address)
+        assert recover_from_full_quota(address, has_later_delete) == expected
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size_mib", [512, 256])

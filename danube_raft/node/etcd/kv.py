@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from danube_raft.errors import RequestTooLarge
 from danube_raft.grpc.call import Status
+from danube_raft.node.alarms import find_alarms
 from danube_raft.node.etcd import messages, turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.large_reads import Reading, has_result, read_in_one_reply, read_in_pages, take_turn_for_write
@@ -32,9 +33,9 @@ from danube_raft.node.etcd.service import (
 )
 from danube_raft.node.etcd.turns import LONG_LANE, TakeTurn
 from danube_raft.wire import features
-from danube_raft.wire.arguments import CORRUPT_ALARM
+from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
@@ -364,7 +365,11 @@ def _is_prefix_range(request: Any) -> bool:
 
 def compact(request: Any) -> Procedure:
     """Serve Compact. etcd can still read and watch the compaction revision itself, whereas a native watch starts after
-    it. The node therefore keeps one more revision."""
+    it. The node therefore keeps one more revision.
+
+    Unlike etcd's, that revision holds the values that it replaced. So it is compacted too if the alarm NOSPACE outlasts
+    the compaction of the earlier ones, because no write may be possible that would let the client name a later one.
+    """
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
     yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
@@ -373,14 +378,22 @@ def compact(request: Any) -> Procedure:
     status = parse_status(reply)
     if any(alarm_kind == CORRUPT_ALARM for _, alarm_kind in status["alarms"]):
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
-    compaction_revision = status["compaction_revision"]
-    if request.revision < 0 or (compaction_revision and request.revision <= compaction_revision + 1):
-        raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision has been compacted")
     if request.revision > reply[REPLY_REVISION]:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
-    if request.revision > 1:
-        # If several compactions to the same revision are concurrent, only the first succeeds.
-        is_strict = status["feature_level"] >= features.ETCD_COMPACTION
-        compact_op = CompactOp(revision=request.revision - 1, strict=is_strict)
-        reply = yield NodeRequest(compact_op, timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+    compaction_revision, kept_revision_count = status["compaction_revision"], 0 if _lacks_space(reply) else 1
+    if request.revision < 0 or (compaction_revision and request.revision - kept_revision_count <= compaction_revision):
+        raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision has been compacted")
+    # If several compactions to the same revision are concurrent, only the first succeeds.
+    is_strict = status["feature_level"] >= features.ETCD_COMPACTION
+    if request.revision - 1 > compaction_revision:
+        reply = yield NodeRequest(CompactOp(request.revision - 1, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+        if not kept_revision_count and not _lacks_space((yield NodeRequest(StatusOp()))):
+            kept_revision_count = 1
+    if request.revision > 1 and not kept_revision_count:
+        reply = yield NodeRequest(CompactOp(request.revision, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
     return with_header(messages.CompactionResponse(), reply)
+
+
+def _lacks_space(status_reply: WireReply) -> bool:
+    alarms = find_alarms(parse_status(status_reply), status_reply[REPLY_NODE_ID])
+    return any(alarm_kind == NO_SPACE_ALARM for _, alarm_kind in alarms)

@@ -18,9 +18,6 @@ Every node, whatever its role, also tracks the age of its history (`retention.py
 Deleted values occupy memory until they are compacted. If the store is in the last quarter of the memory capacity, the
 leader therefore compacts retained history, oldest first. It does so only if that can free a quarter of the capacity,
 or lets a full store accept writes again.
-
-etcd's Compact keeps the events of its own revision, and here they hold the values that they replaced. If the quota or a
-full disk prevents the next revision, no etcd client could free those. The leader then compacts that last revision too.
 """
 
 from __future__ import annotations
@@ -42,7 +39,6 @@ from danube_raft.wire.entry import Entry
 from danube_raft.wire.key_operations import CompactOp
 from danube_raft.wire.lease_operations import ExpireOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from danube_raft.wire.local import SpaceStatus
 from danube_raft.wire.records import MOD_REVISION
 from danube_raft.wire.status import KvStatus
 
@@ -62,8 +58,6 @@ class Housekeeping(Service):
     def __init__(
         self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor
     ) -> None:
-        self.messages = {SpaceStatus: self._on_space_status}
-        self._is_disk_low = False
         self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
@@ -86,10 +80,6 @@ class Housekeeping(Service):
     @property
     def _is_leader(self) -> bool:
         return self._replica.role.role == "leader"
-
-    def _on_space_status(self, status: SpaceStatus, now: int) -> None:
-        self._is_disk_low = status.low
-        self.wake(now + HOUSEKEEPING_DELAY_MS)
 
     def state_replaced(self, now: int) -> None:
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
@@ -162,7 +152,7 @@ class Housekeeping(Service):
             pacer.record_proposal(now)
         elif now >= pacer.ready_at:
             revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
-            revision = revision or self._find_revision_that_frees_memory(now) or self._find_revision_that_frees_space()
+            revision = revision or self._find_revision_that_frees_memory(now)
             if revision is None:
                 if now < self._retention.grace_ends_at:
                     self.wake(self._retention.grace_ends_at)
@@ -170,15 +160,6 @@ class Housekeeping(Service):
             pacer.record_proposal(now)
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)
         self.wake(pacer.ready_at)
-
-    def _find_revision_that_frees_space(self) -> int | None:
-        """Return the current revision if space has run out, and the history holds only what that revision replaced."""
-        machine = self._replica.machine
-        history = machine.history
-        is_last_revision_kept = 0 < history.compaction_revision == history.revision - 1
-        if is_last_revision_kept and history.reclaimable_bytes and (self._is_disk_low or machine.is_full):
-            return history.revision
-        return None
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""

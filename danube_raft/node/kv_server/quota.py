@@ -10,7 +10,7 @@ The quota is replicated state, because every replica must reject the same writes
 - Level 4 stores at most 8 GiB. A higher setting counts as 8 GiB there, and the rise of the level counts as a start.
 - A node whose setting differs from the quota warns once per start, and again after each change of the quota.
 
-Lowering the quota discards no keys, and shortens no history of more than one revision (`housekeeping.py`).
+The quota never triggers a compaction, so lowering it discards neither keys nor history.
 """
 
 from __future__ import annotations
