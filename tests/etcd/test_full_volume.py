@@ -135,7 +135,9 @@ def recover_from_full_quota(address, has_later_delete):
     revision = int(post_json(address, "kv/deleterange", key="MQ==", range_end="AA==")["header"]["revision"])
     if has_later_delete:
         post_json(address, "kv/deleterange", key="MA==")
-    responses = [post_json(address, "kv/compaction", revision=revision + offset) for offset in (0, 0, 1 + has_later_delete)]
+    responses = [
+        post_json(address, "kv/compaction", revision=revision + offset) for offset in (0, 0, 1 + has_later_delete)
+    ]
     responses += [post_json(address, "kv/range", key="MA==", revision=number) for number in (revision - 1, 0)]
     responses.append(post_json(address, "maintenance/defragment"))
     for alarm in list_alarms(address):
