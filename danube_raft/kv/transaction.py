@@ -107,18 +107,20 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
     record_estimates = []
     step_count = len(txn.then) + len(txn.else_)
     if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
-        steps = list(walk_steps(txn.then, txn.else_))
-        step_count = len(steps)
-        for step in steps:
+        step_count = deleted_span_count = 0
+        for step in walk_steps(txn.then, txn.else_):
+            step_count += 1
             if isinstance(step, TxnOp):
                 conditions += step.compare
             elif isinstance(step, RangeStep):
                 if step.start is None or step.end != next_key(step.start):
-                    record_estimates.append(_estimate_range_read_cost(history, step))
+                    # A total has to count the keys in each span that an earlier step has deleted.
+                    counting_cost = _READ_COST_PER_DELETED_SPAN * deleted_span_count if step.total else 0
+                    record_estimates.append(_estimate_range_read_cost(history, step) + counting_cost)
             elif isinstance(step, (DeleteRangeStep, DeletePrefixOp)):
-                if step_count > 1:
-                    # Each later range has to count the keys that this step deletes.
-                    record_estimates.append(_READ_COST_PER_DELETED_SPAN * step_count)
+                if deleted_span_count:
+                    record_estimates.append(_READ_COST_PER_DELETED_SPAN)
+                deleted_span_count += 1
                 if isinstance(step, DeleteRangeStep) and step.prev:
                     record_estimates.append(history.count(step.start, step.end))
     for wire_condition in conditions:
@@ -127,7 +129,7 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
             if condition.end is not None:
                 record_estimates.append(history.count(condition.key, condition.end or None))
     if step_count > _MAX_CHEAP_TXN_STEPS:
-        record_estimates.append(step_count**2 // _CHANGES_PER_READ_COST_UNIT)
+        record_estimates.append(step_count)
     return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
 
 

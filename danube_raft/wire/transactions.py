@@ -33,7 +33,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
 from danube_raft.wire import arguments, permissions
-from danube_raft.wire.byte_key import AnyKey, prefix_range
+from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, prefix_range
 from danube_raft.wire.codec import WireArray, new_tuple
 from danube_raft.wire.declarations import (
     READ,
@@ -236,10 +236,16 @@ def parse_nested_txn(step: WireStep) -> "TxnOp":
 
 def walk_steps(*branches: Branch) -> Iterator[Operation[Any]]:
     """Yield all steps of the branches, including those in both branches of nested transactions."""
-    for step in map(parse_step, chain.from_iterable(branches)):
-        yield step
-        if isinstance(step, TxnOp):
-            yield from walk_steps(step.then, step.else_)
+    # Nested generators would pass each step through every level.
+    stack = [chain(*branches)]
+    while stack:
+        for step in map(parse_step, stack[-1]):
+            yield step
+            if isinstance(step, TxnOp):
+                stack.append(chain(step.then, step.else_))
+                break
+        else:
+            stack.pop()
 
 
 def count_branch_items(branch: Branch) -> int:
@@ -315,7 +321,8 @@ def check_branch(arg_name: str, value: Any) -> Any:
         return canonical_branch
     if count_branch_items(branch) > MAX_NESTED_TXN_STEPS:
         raise TooManyOperations(f"{arg_name} has more than {MAX_NESTED_TXN_STEPS} items, including nested ones")
-    _collect_writes(arg_name, branch)
+    if _WriteSet(branch).has_invalid_overlap():
+        raise DuplicateKey(f"{arg_name} writes the same key twice, or puts a key and also deletes it")
     return canonical_branch
 
 
@@ -378,82 +385,82 @@ def _check_list(arg_name: str, value: Any) -> WireArray:
     return value
 
 
-_OWN_PUTS, _OWN_DELETES = -1, -2
-
-
 class _WriteSet:
-    """What a branch writes, and which of its parts writes it.
+    """What a branch writes, including both branches of its nested transactions.
 
-    The parts are the branch's own puts, its own deletes, and each nested transaction. Only writes of different parts
-    can conflict, because a nested transaction has been checked separately, and executes only one of its branches.
+    Two writes *overlap* if one puts a key that the other puts or deletes, or if both allocate from one counter. That is
+    valid only in the two branches of one transaction, because just one of them is executed. Counting the overlaps
+    avoids a visit of every write at every level of nesting.
     """
 
-    __slots__ = ("deleted_keys", "deleted_spans", "part_by_counter", "part_by_put_key")
+    __slots__ = ("counters", "delete_ends", "delete_starts", "put_keys", "valid_overlap_count")
 
-    def __init__(self) -> None:
-        self.part_by_put_key: dict[AnyKey, int] = {}
-        self.part_by_counter: dict[AnyKey, int] = {}
-        self.deleted_keys: list[tuple[AnyKey, int]] = []
-        self.deleted_spans: list[tuple[AnyKey, AnyKey | None, int]] = []
+    def __init__(self, branch: Branch) -> None:
+        self.put_keys: list[bytes] = []
+        self.counters: list[bytes] = []
+        self.delete_starts: list[bytes] = []
+        self.delete_ends: list[bytes] = []
+        """The bounds of the deleted ranges, none of which is empty. An unbounded range has only a start."""
+        self.valid_overlap_count = 0
+        for step in map(parse_step, branch):
+            if isinstance(step, PutStep):
+                self.put_keys.append(key_bytes(step.key))
+            elif isinstance(step, AllocateIdOp):
+                self.counters.append(key_bytes(step.counter))
+            elif isinstance(step, DeleteOp):
+                self._add_delete(step.key, next_key(step.key))
+            elif isinstance(step, DeletePrefixOp):
+                self._add_delete(*prefix_range(step.prefix))
+            elif isinstance(step, DeleteRangeStep):
+                self._add_delete(step.start, step.end)
+            elif isinstance(step, TxnOp):
+                self._add_nested(step)
 
-    def add_nested(self, arg_name: str, nested: "_WriteSet", part: int) -> None:
-        """Add the writes of a nested branch. Raises DuplicateKey if another part puts one of its keys."""
-        for part_by_key, keys in (
-            (self.part_by_put_key, nested.part_by_put_key),
-            (self.part_by_counter, nested.part_by_counter),
-        ):
-            for key in keys:
-                if part_by_key.setdefault(key, part) != part:
-                    raise DuplicateKey(f"{arg_name} writes the same key twice")
-        self.deleted_keys += [(key, part) for key, _ in nested.deleted_keys]
-        self.deleted_spans += [(start, end, part) for start, end, _ in nested.deleted_spans]
+    def __len__(self) -> int:
+        return len(self.put_keys) + len(self.counters) + len(self.delete_starts)
 
-    def check_deletes(self, arg_name: str) -> None:
-        """Raise DuplicateKey if one part puts a key that another part deletes."""
-        part_by_key = self.part_by_put_key
-        for key, part in self.deleted_keys:
-            if part_by_key.get(key, part) != part:
-                raise DuplicateKey(f"{arg_name} writes the same key twice")
-        if not self.deleted_spans:
-            return
-        keys = sorted(part_by_key)
-        parts = [part_by_key[key] for key in keys]
-        run_ends = [index for index in range(1, len(keys)) if parts[index] != parts[index - 1]] + [len(keys)]
-        for start, end, part in self.deleted_spans:
-            index = bisect_left(keys, start)
-            if index < len(keys) and parts[index] == part:
-                index = run_ends[bisect_right(run_ends, index)]
-            if index < len(keys) and (end is None or keys[index] < end):
-                raise DuplicateKey(f"{arg_name} writes a key and also deletes a range that contains it")
+    def _add_delete(self, start: AnyKey, end: AnyKey | None) -> None:
+        if end is None or start < end:
+            self.delete_starts.append(key_bytes(start))
+            if end is not None:
+                self.delete_ends.append(key_bytes(end))
 
+    def _add_nested(self, txn: "TxnOp") -> None:
+        smaller, larger = sorted((_WriteSet(txn.then), _WriteSet(txn.else_)), key=len)
+        if smaller:
+            self.valid_overlap_count += larger.count_overlaps(smaller)
+        for nested in (larger, smaller):
+            self.put_keys += nested.put_keys
+            self.counters += nested.counters
+            self.delete_starts += nested.delete_starts
+            self.delete_ends += nested.delete_ends
+            self.valid_overlap_count += nested.valid_overlap_count
+        _progress_reporter.get()()
 
-def _collect_writes(arg_name: str, branch: Branch) -> _WriteSet:
-    """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it."""
-    writes, put_count = _WriteSet(), 0
-    nested_txns: list[TxnOp] = []
-    for step in map(parse_step, branch):
-        if isinstance(step, PutStep):
-            writes.part_by_put_key[step.key] = _OWN_PUTS
-            put_count += 1
-        elif isinstance(step, AllocateIdOp):
-            writes.part_by_counter[step.counter] = _OWN_PUTS
-            put_count += 1
-        elif isinstance(step, DeleteOp):
-            writes.deleted_keys.append((step.key, _OWN_DELETES))
-        elif isinstance(step, DeletePrefixOp):
-            writes.deleted_spans.append((*prefix_range(step.prefix), _OWN_DELETES))
-        elif isinstance(step, DeleteRangeStep):
-            writes.deleted_spans.append((step.start, step.end, _OWN_DELETES))
-        elif isinstance(step, TxnOp):
-            nested_txns.append(step)
-    if len(writes.part_by_put_key) + len(writes.part_by_counter) < put_count:
-        raise DuplicateKey(f"{arg_name} writes the same key twice")
-    for part, txn in enumerate(nested_txns):
-        for nested_branch in filter(None, (txn.then, txn.else_)):
-            writes.add_nested(arg_name, _collect_writes(arg_name, nested_branch), part)
-            _progress_reporter.get()()
-    writes.check_deletes(arg_name)
-    return writes
+    def count_overlaps(self, other: "_WriteSet") -> int:
+        """Count the overlapping pairs of a write of this set and a write of `other`."""
+        keys, counters, starts, ends = self.put_keys, self.counters, self.delete_starts, self.delete_ends
+        for values in (keys, counters, starts, ends):
+            values.sort()
+        count = len(keys) * (len(other.delete_starts) - len(other.delete_ends))
+        for end in other.delete_ends:
+            count += bisect_left(keys, end)
+        for start in other.delete_starts:
+            count -= bisect_left(keys, start)
+        for key in other.put_keys:
+            count += bisect_right(keys, key) - bisect_left(keys, key)
+            count += bisect_right(starts, key) - bisect_right(ends, key)
+        for counter in other.counters:
+            count += bisect_right(counters, counter) - bisect_left(counters, counter)
+        return count
+
+    def has_invalid_overlap(self) -> bool:
+        """Whether two overlapping writes can both be executed."""
+        put_count = len(self.put_keys) + len(self.counters)
+        if not put_count or (not self.delete_starts and len({*self.put_keys, *self.counters}) == put_count):
+            return False
+        # This counts each pair in both orders, and each put with itself.
+        return self.count_overlaps(self) != 2 * self.valid_overlap_count + put_count
 
 
 # ---------------------------------------------------------------- operations
@@ -500,10 +507,14 @@ class ReadTxnOp(Operation[TxnResult], name="read_txn", kind=READ, added_argument
 
 def _iter_permissions(txn: TxnOp | ReadTxnOp) -> Iterator[RequiredPermission]:
     """Yield what the conditions and the steps of both branches require, regardless of which branch is executed."""
-    for condition in map(parse_condition, txn.compare):
+    yield from _iter_condition_permissions(txn.compare)
+    for step in walk_steps(txn.then, txn.else_):
+        yield from _iter_condition_permissions(step.compare) if isinstance(step, TxnOp) else step.required_permissions()
+
+
+def _iter_condition_permissions(conditions: Sequence[WireCondition]) -> Iterator[RequiredPermission]:
+    for condition in map(parse_condition, conditions):
         if condition.end is None:
             yield RequiredPermission(permissions.READ, condition.key, is_prefix=condition.field == EMPTY)
         else:
             yield from permissions.for_range(permissions.READ, start=condition.key, end=condition.end or None)
-    for step in map(parse_step, txn.then + txn.else_):
-        yield from _iter_permissions(step) if isinstance(step, TxnOp) else step.required_permissions()

@@ -12,7 +12,7 @@ from seeds import series
 from danube_raft import errors
 from danube_raft.kv import transaction
 from danube_raft.wire import features
-from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES
+from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, TxnOp
 
 
 def mixed_steps(count):
@@ -35,6 +35,18 @@ def test_cost_is_linear_in_the_steps():
         return count_executed_lines(lambda: store.execute("txn", (), mixed_steps(count)))
 
     assert count_lines_of_txn(80) < 4.2 * count_lines_of_txn(20)
+
+
+def test_cost_of_a_step_does_not_grow_with_its_depth():
+    def count_lines_of_txn(count, depth):
+        steps = mixed_steps(count)
+        for level in range(depth):
+            steps = ("put", f"!{level}", b""), ("txn", (), steps, (("delete_prefix", "/"),))
+        store, txn = Driver(), TxnOp((), steps)
+        return count_executed_lines(lambda: (store.execute("txn", *txn), txn.required_permissions()))
+
+    flat_lines, deep_lines = (count_lines_of_txn(21, depth) - count_lines_of_txn(1, depth) for depth in (1, 39))
+    assert deep_lines < 1.15 * flat_lines
 
 
 @pytest.mark.parametrize("level", [features.LARGE_REQUESTS - 1, features.LARGE_REQUESTS])
@@ -71,7 +83,8 @@ def random_branch(rng, depth=2):
     for _ in range(rng.randrange(4)):
         index = rng.randrange(len(KEYS) - 3)
         choices = [("put", KEYS[index], b""), ("delete", KEYS[index])]
-        choices.append(("delete_range", KEYS[index], KEYS[index + rng.randrange(4)]))
+        choices.append(("delete_range", KEYS[index], KEYS[index + rng.randrange(-1, 4)]))
+        choices.append(rng.choice([("allocate_id", KEYS[index % 2][1:]), ("delete_range", KEYS[-4 - index % 4], None)]))
         if depth:
             choices.append(("txn", (), random_branch(rng, depth - 1), random_branch(rng, depth - 1)))
         steps.append(rng.choice(choices))
@@ -84,8 +97,8 @@ def possible_writes(step):
     if name == "txn":
         return {write for nested_step in arguments[1] + arguments[2] for write in possible_writes(nested_step)}
     if name == "delete_range":
-        return {(key, False) for key in KEYS if arguments[0] <= key < arguments[1]}
-    return {(arguments[0], name == "put")}
+        return {(key, False) for key in KEYS if arguments[0] <= key < (arguments[1] or "~")}
+    return {(arguments[0], name != "delete")}
 
 
 def has_conflict(branch):

@@ -113,7 +113,9 @@ def test_txn_cost_estimate_counts_only_records_in_key_ranges():
     )
     assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/", 1),))) == 2
     inner = "txn", (("version", "=", "/k/", "", 1),), (("delete_range", "/k/", "/k/001", True),)
-    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/"),), (inner,))) == 712
+    assert transaction.estimate_visited_records(history, TxnOp((), (("range", "/k/"),), (inner,))) == 700
+    puts = tuple(("put", f"/{number}", b"") for number in range(1_000))
+    assert transaction.estimate_visited_records(history, TxnOp((), puts)) == len(puts)
 
 
 def test_read_txn_is_level_independent_and_rejects_writes():
