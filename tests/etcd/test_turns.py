@@ -20,8 +20,9 @@ from danube_raft.kv import transaction
 from danube_raft.node.etcd import front, gateway, kv, messages, response_memory, turns
 from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.node.etcd.records import translate_error
-from danube_raft.node.etcd.service import Client
+from danube_raft.node.etcd.service import Client, serve_unary
 from danube_raft.node.etcd.turns import LONG_LANE
+from danube_raft.node.etcd.txn import txn as serve_txn
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from tests.etcd.stepped_link import SteppedLink
@@ -81,9 +82,11 @@ class Port:
         self.node.close()
 
     def connect(self, is_reading=True):
+        handlers = {**front.HANDLERS, "/etcdserverpb.KV/Txn": partial(serve_unary, serve_txn)}
+
         def serve(exchange):
             call = GrpcCall(exchange, messages.METHODS[connection.path].decode)
-            front.HANDLERS[connection.path](call, Client(self.link, b""))
+            handlers[connection.path](call, Client(self.link, b""))
 
         connection = Connection(serve)
         connection.h2.increment_flow_control_window(1 << 30)
@@ -300,6 +303,23 @@ def test_paged_transaction_is_charged_for_empty_results(port):
     assert port.call("Txn", success=[*[empty_read] * 40, last_read]).status[0] == Status.RESOURCE_EXHAUSTED
 
 
+def test_paged_transaction_is_read_in_batches_at_one_revision(port, monkeypatch):
+    monkeypatch.setattr(turns, "SHORT_READ_BYTES", 6 * VALUE_BYTES)
+    keys = [b"k%02d" % (number // 10) if number % 10 == 9 else b"missing" for number in range(100)]
+    compares = [{"key": key, "target": 0, "result": 2, "version": 2} for key in keys]
+    call = port.start(None, "Txn", compare=compares, success=[{"request_range": {"key": key}} for key in keys])
+    while not port.long_lane._started:
+        port.step()
+    port.step()
+    port.node.send("put", "k09", b"new")
+    round_trips = 0
+    while port.step():
+        round_trips += 1
+    assert round_trips < 30
+    values = [[kv.value for kv in each.response_range.kvs] for each in call.response.responses]
+    assert values == [[] if key == b"missing" else [bytes(VALUE_BYTES)] for key in keys]
+
+
 def test_json_of_serialized_elements_equals_that_of_the_message():
     ranges = [{"response_range": {"kvs": [{"key": b"k", "value": bytes(size)}]}} for size in (1, CHUNK_BYTES, 2)]
     expected, message = messages.TxnResponse(responses=ranges), ChunkedMessage(messages.TxnResponse(), "responses")
@@ -399,7 +419,7 @@ def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed)
 
     for _ in range(20):
         txn, fields = random_txn(rng, revision), random_range(rng, revision)
-        assert read("Txn", txn, 1) == read("Txn", txn, 1 << 20), txn
+        assert read("Txn", txn, 1) == read("Txn", txn, 1_000) == read("Txn", txn, 1 << 20), txn
         expected, response = (
             read("Txn", {"success": [{"request_range": fields}]}, 1 << 20),
             read("Range", fields, 1),
