@@ -1,4 +1,4 @@
-"""Routes each request on the etcd port to its handler (`HANDLERS`).
+"""Routes each request on the etcd port to its handler.
 
 This module also tracks whether the node has a leader, and fails the calls that require a leader when it has none.
 """
@@ -57,7 +57,6 @@ UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.read_range,
     "/etcdserverpb.KV/Put": kv.put,
     "/etcdserverpb.KV/DeleteRange": kv.delete,
-    "/etcdserverpb.KV/Txn": txn.txn,
     "/etcdserverpb.KV/Compact": kv.compact,
     "/etcdserverpb.Lease/LeaseGrant": lease.grant,
     "/etcdserverpb.Lease/LeaseRevoke": lease.revoke,
