@@ -361,7 +361,6 @@ class LogStore:
             assert entry.index == last_position.index + 1, "the log has no gaps"
             assert entry.term >= last_position.term, "terms never decrease"
             data = entry_format.encode(entry, last_position.chain)
-            batch.put(_entry_key(entry.index), data, self.database.log_family)
             last_position = batch_position_by_index[entry.index] = LogPosition(
                 entry.index, entry.term, entry_format.chain_hash(data)
             )
@@ -370,6 +369,8 @@ class LogStore:
             if len(data) >= chain_cache.MIN_CACHED_ENTRY_BYTES:
                 chain_cache_value = chain_cache.encode(data, last_position.chain)
                 batch.put(chain_cache.key(entry.index), chain_cache_value, self.database.meta_family)
+            # The entry comes last, because a batch that grows after a large entry copies it.
+            batch.put(_entry_key(entry.index), data, self.database.log_family)
         return last_position
 
     def _delete_prefix(self, batch: WriteBatch, index: int) -> None:
