@@ -133,14 +133,14 @@ class GrpcCall:
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
 
-    def _receive(self, data: bytes) -> None:
+    def _receive(self, data: bytes | memoryview) -> None:
         exchange = self.exchange
         if was_buffering := bool(self._buffer):
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
                 self._enforce_buffer_limit()
                 return
-            data, self._buffer, self._needed_bytes = bytes(self._buffer), b"", 0
+            data, self._buffer, self._needed_bytes = memoryview(self._buffer), b"", 0
         offset, total_bytes = 0, len(data)
         while (payload_offset := offset + _MESSAGE_PREFIX_BYTES) <= total_bytes and not (
             exchange.is_finished or exchange.is_working
@@ -155,7 +155,7 @@ class GrpcCall:
                 break
             offset = payload_offset + payload_bytes
             try:
-                payload = data[payload_offset:offset]
+                payload = bytes(data[payload_offset:offset])
                 if is_compressed:
                     encoding = exchange.headers.fields.get("grpc-encoding") or "identity"
                     payload = _decompress(payload, encoding, exchange.max_message_bytes)

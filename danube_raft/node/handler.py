@@ -147,7 +147,7 @@ class FromClient(NamedTuple):
     """One body of requests, and the address of the replies."""
 
     envelope: Envelope
-    body: bytes
+    body: bytes | memoryview
     public_key: str = ""
     """The public key of the connection, in Z85. Empty if the node has no cluster key."""
     descriptor: int = -1

@@ -21,6 +21,8 @@ WireArray: TypeAlias = tuple[Any, ...]
 
 Code passes it on, or names them with `as_named_tuple`.
 """
+Buffer: TypeAlias = bytes | memoryview
+"""Packed data. A view saves a copy, which for the largest request costs thousands of page faults."""
 NamedTupleT = TypeVar("NamedTupleT", bound=WireArray)
 new_tuple = tuple.__new__
 """Builds a tuple subclass from its items, in half the time of a NamedTuple's constructor."""
@@ -51,7 +53,15 @@ def pack(value: object) -> bytes:
     return packed
 
 
-def unpack(data: bytes, max_items: int = -1) -> Any:
+def pack_view(value: object) -> memoryview:
+    """Like `pack`, without copying the result out of the packer's buffer. For a frame that is sent at once."""
+    buffering_packer = msgpack.Packer(autoreset=False)
+    buffering_packer.pack(value)
+    view: memoryview = buffering_packer.getbuffer()
+    return view
+
+
+def unpack(data: Buffer, max_items: int = -1) -> Any:
     """Unpack the single object in `data`, arrays as tuples. Raises `Malformed` for anything else, and for maps.
 
     `max_items`: limit of the items in one array; -1: as many as `data` has bytes.
@@ -59,7 +69,7 @@ def unpack(data: bytes, max_items: int = -1) -> Any:
     return _unpack(data, max_array_len=max_items, **REJECT_MAPS_OPTIONS)
 
 
-def unpack_with_maps(data: bytes) -> Any:
+def unpack_with_maps(data: Buffer) -> Any:
     """Like `unpack`, for the few messages that contain maps."""
     return _unpack(data)
 
@@ -69,7 +79,7 @@ def unpack_verified(data: bytes) -> Any:
     return msgpack.unpackb(data, use_list=False)
 
 
-def _unpack(data: bytes, **limits: Any) -> Any:
+def _unpack(data: Buffer, **limits: Any) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, max_ext_len=0, **limits)
     except _DECODE_ERRORS as error:
@@ -125,7 +135,7 @@ class StreamDecoder:
         """The number of bytes consumed by the objects yielded so far."""
         return self._consumed_bytes
 
-    def feed(self, data: bytes) -> Iterator[Any]:
+    def feed(self, data: Buffer) -> Iterator[Any]:
         """Add input and yield the completed objects.
 
         Raises `Malformed` on invalid input; the decoder is then unusable.

@@ -568,13 +568,13 @@ _BUILDERS_FOR_NESTED_FIELDS: dict[type, Callable[..., Message]] = {
 _MESSAGE_BUILDERS: list[Callable[..., Message]] = [_BUILDERS_FOR_NESTED_FIELDS.get(cls, cls) for cls in KINDS]
 
 
-def pack(boot_epoch: int, messages: Sequence[Message], frame_number: int = 0) -> bytes:
+def pack(boot_epoch: int, messages: Sequence[Message], frame_number: int = 0) -> memoryview:
     """Pack messages into one frame."""
     arrays = [(_TYPE_CODE_BY_CLASS[type(message)], *message) for message in messages]
-    return codec.pack((boot_epoch, frame_number, *arrays))
+    return codec.pack_view((boot_epoch, frame_number, *arrays))
 
 
-def unpack(frame: bytes) -> tuple[int, list[Message], int]:
+def unpack(frame: codec.Buffer) -> tuple[int, list[Message], int]:
     """Unpack a frame into the boot epoch of its sender, its messages and its frame number."""
     boot_epoch, frame_number, *messages = codec.unpack_with_maps(frame)
     return boot_epoch, [_MESSAGE_BUILDERS[kind](*fields) for kind, *fields in messages], frame_number

@@ -453,10 +453,15 @@ _SCHEMAS = tuple(map(_build_schema, KINDS))
 
 def pack(header: Header, message: Message) -> bytes:
     """Pack a message into its frame."""
-    return codec.pack((VERSION, _KIND_BY_TYPE[type(message)], *header, *message))
+    return codec.pack(to_array(header, message))
 
 
-def unpack(frame: bytes) -> tuple[Header, Message]:
+def to_array(header: Header, message: Message) -> WireArray:
+    """The content of a message's frame."""
+    return VERSION, _KIND_BY_TYPE[type(message)], *header, *message
+
+
+def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     """Unpack a frame into (header, message). Raises `codec.Malformed` for a frame that no version could have sent."""
     fields = codec.unpack(frame)
     if type(fields) is not tuple or len(fields) < _HEADER_FIELD_COUNT:

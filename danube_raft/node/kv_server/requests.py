@@ -95,7 +95,7 @@ class BodySplitter:
             **codec.REJECT_MAPS_OPTIONS,
         )
 
-    def split(self, body: bytes) -> tuple[list[tuple[Any, int]], str]:
+    def split(self, body: codec.Buffer) -> tuple[list[tuple[Any, int]], str]:
         """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
         requests: list[tuple[Any, int]] = []
         framing_error = self._split(self._unpacker, body, requests)
@@ -107,7 +107,7 @@ class BodySplitter:
             framing_error = self._split(self._new_unpacker(MAX_ARRAY_ITEMS), body, requests)
         return requests, framing_error
 
-    def _is_complete(self, body: bytes) -> bool:
+    def _is_complete(self, body: codec.Buffer) -> bool:
         """Whether the requests of a body have all the items that their headers claim. This creates no objects."""
         unpacker = self._new_unpacker(MAX_ARRAY_ITEMS)
         try:
@@ -120,7 +120,7 @@ class BodySplitter:
             return False
         return True
 
-    def _split(self, unpacker: msgpack.Unpacker, body: bytes, requests: list[tuple[Any, int]]) -> str:
+    def _split(self, unpacker: msgpack.Unpacker, body: codec.Buffer, requests: list[tuple[Any, int]]) -> str:
         if not body:
             return "empty"
         body_offset = unpacker.tell()

@@ -74,15 +74,15 @@ LINGER_MS = 200
 log = logging.getLogger("danube_raft.port")
 
 
-ReceivedFrames = tuple[list[bytes], str, zmq.Frame]
+ReceivedFrames = tuple[list[bytes] | None, str, zmq.Frame]
 """The result of `read_frames`. It is a plain tuple, because one is built for every message."""
 
 
 def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: bool = False) -> ReceivedFrames | None:
     """Receive the next message, or return None if none is pending.
 
-    Returns its frames (an empty list if there are more than `max_frames`), the connection's public key if
-    `has_cluster_key` is set, and the last frame, which carries further connection metadata.
+    Returns the frames before the last (None if the message has more than `max_frames`), the connection's public key if
+    `has_cluster_key` is set, and the last frame, which is not copied and carries further connection metadata.
     """
     try:
         # Use `Frame.more`, because querying the socket for RCVMORE would take longer than receiving.
@@ -90,12 +90,12 @@ def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: 
     except zmq.Again:
         return None
     public_key = str(frame.get("User-Id")) if has_cluster_key else ""
-    frames = [frame.bytes]
+    envelope: list[bytes] = []
     while frame.more:
+        if len(envelope) < max_frames:
+            envelope.append(frame.bytes)
         frame = socket.recv(zmq.NOBLOCK, copy=False)
-        if len(frames) <= max_frames:
-            frames.append(frame.bytes)
-    return (frames if len(frames) <= max_frames else []), public_key, frame
+    return (envelope if len(envelope) < max_frames else None), public_key, frame
 
 
 def local_address(address: str) -> str:
@@ -218,14 +218,12 @@ class ClientPort:
         if received_frames is None:
             self._queue_drained_at = monotonic_ms()
             return None
-        frames, public_key, last_frame = received_frames
-        if len(frames) < 2 or (len(frames) > 2 and frames[-2]):
+        envelope, public_key, last_frame = received_frames
+        if not envelope or (len(envelope) > 1 and envelope[-1]):
             self._counters["client_frames_refused"] += 1
             return ()
-        body = frames.pop()
-        return (
-            FromClient(tuple(frames), body, public_key or self._local_client_key, last_frame.get(_SOURCE_FD_OPTION)),
-        )
+        key = public_key or self._local_client_key
+        return (FromClient(tuple(envelope), last_frame.buffer, key, last_frame.get(_SOURCE_FD_OPTION)),)
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.

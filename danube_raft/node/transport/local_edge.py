@@ -114,10 +114,10 @@ class LocalEdge:
         Raises Fatal if an earlier frame was lost.
         """
         try:
-            frame = self.socket.recv(zmq.NOBLOCK)
+            frame = self.socket.recv(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return None
-        boot_epoch, messages, frame_number = local.unpack(frame)
+        boot_epoch, messages, frame_number = local.unpack(memoryview(frame))
         if boot_epoch != self._boot_epoch:
             return []
         if frame_number != self._received_frame_count:

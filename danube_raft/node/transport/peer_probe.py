@@ -72,7 +72,7 @@ class ProbeSocket:
             return ()
         if frames[0].startswith(b"\0"):
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
-            address, ip_address = frames[1].decode(), frames[2].decode()
+            address, ip_address = frames[1].decode(), last_frame.bytes.decode()
             for frame in self._probes_awaiting_dns.pop(address, ()):
                 self._send_probe(address, ip_address, frame)
             return ()

@@ -42,7 +42,7 @@ from danube_raft.node.transport.local_edge import (
 )  # fmt: skip
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
-from danube_raft.wire.codec import Malformed
+from danube_raft.wire.codec import Malformed, pack_view
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
@@ -97,7 +97,7 @@ class _Dealer:
 
     def try_send(self, message: ToPeer) -> int:
         """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
-        packed = peer.pack(*message)
+        packed = pack_view(peer.to_array(*message))
         try:
             self.socket.send(packed, zmq.NOBLOCK)
         except zmq.Again:
@@ -193,11 +193,11 @@ class PeerLinks:
         received_frames = read_frames(self.socket, 2)
         if received_frames is None:
             return None
-        (address_frame, resolved_ip_frame), _, _ = received_frames
-        address = address_frame.decode(errors="replace")
+        leading_frames, _, resolved_ip_frame = received_frames
+        address = b"".join(leading_frames or ()).decode(errors="replace")
         if address in self._resolving_addresses:
             self._resolving_addresses.remove(address)
-            return self._connect_links(address, resolved_ip_frame.decode())
+            return self._connect_links(address, resolved_ip_frame.bytes.decode())
         down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
         for link in down_links.values():
             self._resolve(link.address)
@@ -364,11 +364,11 @@ def unpack_peer_message(
     """
     if received_frames is None:
         return None
-    frames, public_key, last_frame = received_frames
+    envelope, public_key, last_frame = received_frames
     counters[PEER_RECEIVED_BYTES] += len(last_frame)
     try:
-        if len(frames) > min_envelope_frames:
-            return (FromPeer(tuple(frames[:-1]), *peer.unpack(frames[-1]), public_key),)
+        if envelope is not None and len(envelope) >= min_envelope_frames:
+            return (FromPeer(tuple(envelope), *peer.unpack(last_frame.buffer), public_key),)
     except Malformed:
         pass
     counters["peer_frames_refused"] += 1
@@ -417,8 +417,8 @@ class SeedLink:
         resolver_result = read_frames(self._resolver_socket, 2)
         if resolver_result is not None:
             self._is_resolving = False
-            (_, result_frame), _, _ = resolver_result
-            ip_address = result_frame.decode()
+            _, _, result_frame = resolver_result
+            ip_address = result_frame.bytes.decode()
             if ip_address not in ("", self._ip_address):
                 self._ip_address = ip_address
                 self._dealer.connect_to(ip_address)
