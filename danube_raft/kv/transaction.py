@@ -10,11 +10,13 @@ sorting.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
+from itertools import islice
 from operator import itemgetter
 from typing import Any, ClassVar
+
+from sortedcontainers import SortedKeyList
 
 from danube_raft.errors import InvalidArgument, RequestTooLarge
 from danube_raft.kv.counts import count_keys_at
@@ -209,7 +211,7 @@ class TxnDraft:
         """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
         self.leases: list[int] = []
         """The leases that the steps attach keys to."""
-        self._deleted_spans: list[Span] = []
+        self._deleted_spans: Any = ()
         """The deleted spans, sorted and disjoint. Their keys are enumerated only at the end, so that a rejected
         transaction costs no more than its read limit, however many keys it would delete."""
         self._created_keys = _KeySet()
@@ -333,21 +335,28 @@ class TxnDraft:
         count = self._reserved_keys.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
         neighbors = self._find_deleted_spans_near(span)
-        self._deleted_spans[neighbors] = intersect([*self._deleted_spans[neighbors], span], ("", None))
+        # Most transactions delete no span. An insertion into a plain list would move all later spans.
+        spans = self._deleted_spans = self._deleted_spans or SortedKeyList(key=itemgetter(0))
+        merged_spans = intersect([*neighbors, span], ("", None))
+        for replaced_span in {*neighbors}.difference(merged_spans):
+            spans.remove(replaced_span)
+        for new_span in {*merged_spans}.difference(neighbors):
+            spans.add(new_span)
         self._deleted_keys.remove(span)
         return count
 
-    def _find_deleted_spans_near(self, span: Span) -> slice:
-        """Return a slice of `_deleted_spans` with all that overlap or touch `span`, and at most one more."""
+    def _find_deleted_spans_near(self, span: Span) -> list[Span]:
+        """Return the deleted spans that overlap or touch `span`, and at most one more."""
         spans, (start, end) = self._deleted_spans, span
-        first = max(0, bisect_left(spans, start, key=itemgetter(0)) - 1)
-        return slice(first, len(spans) if end is None else bisect_right(spans, end, first, key=itemgetter(0)))
+        if not spans:
+            return []
+        return [*islice(spans.irange_key(None, start, (True, False), reverse=True), 1), *spans.irange_key(start, end)]
 
     def _count_deleted(self, span: Span) -> int:
         """How many keys in this span the earlier steps delete."""
         if not self.changes:
             return 0
-        deleted_subspans = intersect(self._deleted_spans[self._find_deleted_spans_near(span)], span)
+        deleted_subspans = intersect(self._find_deleted_spans_near(span), span)
         if self._feature_level >= features.LARGE_TRANSACTIONS:
             search_cost = 0 if self._has_large_limits else len(self._deleted_spans) // _READ_COST_PER_DELETED_SPAN
             self._consume_read_budget(0, _READ_COST_PER_DELETED_SPAN * len(deleted_subspans) + search_cost)
@@ -453,8 +462,8 @@ class TxnDraft:
         return self._records.get(key)
 
     def _is_in_deleted_span(self, key: AnyKey) -> bool:
-        position = bisect_right(self._deleted_spans, key, key=itemgetter(0))
-        return position > 0 and contains(self._deleted_spans[position - 1], key)
+        span = next(self._deleted_spans.irange_key(None, key, reverse=True), None)
+        return span is not None and contains(span, key)
 
     def _iter_records(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
         """Yield a span's records in key order, as modified by the earlier steps or at a past revision."""
