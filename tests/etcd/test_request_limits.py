@@ -13,7 +13,7 @@ from etcd_member import OUR_COMMAND, Endpoint, running_member
 from ports import free_ports
 
 from danube_raft.node.etcd import messages
-from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
+from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from tests.etcd.calls import GrpcCall, call
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
@@ -115,6 +115,10 @@ def largest_requests():
     for count, value_bytes in ((129, 1), (10_000, 1), (MAX_TXN_STEPS, 1), (MAX_TXN_STEPS, 300)):
         request = messages.TxnRequest(success=puts(count, value=bytes(value_bytes)))
         yield f"{count} puts of {value_bytes} bytes", "KV/Txn", request, ""
+    request = messages.TxnRequest(success=puts(MAX_TXN_STEPS))
+    for _ in range(MAX_TXN_DEPTH):
+        request = messages.TxnRequest(success=[{"request_txn": request}])
+    yield f"{MAX_TXN_STEPS} puts at depth {MAX_TXN_DEPTH}", "KV/Txn", request, ""
     for size, limit in ((MAX_REQUEST_BYTES, MAX_REQUEST_BYTES), (40 << 20, MAX_REQUEST_BYTES + (512 << 10))):
         yield f"put of {size} bytes", "KV/Put", messages.PutRequest(key=b"k", value=bytes(size)), str(limit)
     yield "100001 puts", "KV/Txn", messages.TxnRequest(success=puts(MAX_TXN_STEPS + 1)), str(MAX_TXN_STEPS)
