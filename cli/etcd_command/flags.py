@@ -130,7 +130,7 @@ _TRANSLATED_FLAGS = (
     _translated("listen-peer-urls", URLS, "raft_listen",
         "The URLs must be all `http` or all `https`.", "http://localhost:2380"),
     _translated("initial-advertise-peer-urls", URLS, "raft_advertise",
-        "Peers connect to the first URL in alphabetical order. After the bootstrap, the stored URLs apply instead.",
+        "Peers use the first URL in alphabetical order that works. After the bootstrap, the stored URLs apply instead.",
         "http://localhost:2380"),
     _translated("initial-cluster", TEXT, "seed_nodes",
         "A new cluster starts once all listed members are running. Afterwards, the stored members apply instead.",

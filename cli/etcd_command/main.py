@@ -30,6 +30,7 @@ from .options import (
     apply_variables,
     parse_command_line,
 )
+from .topology import list_initial_member_urls
 from .translation import build_config, name_flags_in_error
 from .usage import format_help, format_version
 
@@ -77,7 +78,7 @@ def _run(arguments: Sequence[str]) -> int:
     from danube_raft.node.supervisor.view import NodeView
 
     view = NodeView()
-    exit_code = run(config, partial(name_flags_in_error, options), view)
+    exit_code = run(config, partial(name_flags_in_error, options), view, list_initial_member_urls(options))
     return 0 if exit_code == RemovedFromCluster.exit_code and view.has_served else exit_code
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from danube_raft.config import MAX_SEEDS, WILDCARD_HOSTS, is_address, normalize_address, split_address
 from danube_raft.config.addresses import normalize_host
-from danube_raft.config.peer_urls import has_peer_url, peer_url_address
+from danube_raft.config.peer_urls import MemberUrls, has_peer_url, peer_url_address
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import is_ip_address, parse_host, resolvable_host
 from danube_raft.node.stored_addresses import StoredAddresses
@@ -91,6 +91,14 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
         "may_bootstrap": may_bootstrap,
         "etcd_max_learners": max(options["max-learners"], 1),
     }
+
+
+def list_initial_member_urls(options: EtcdOptions) -> MemberUrls:
+    """Return the peer URLs in `--initial-cluster`, which may be invalid after the bootstrap."""
+    try:
+        return [[url.text for url in urls] for urls in _read_initial_cluster(options, ()).values()]
+    except ConfigInvalid:
+        return ()
 
 
 def _choose_own_address(

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import TypeAlias
 
-from danube_raft.config.addresses import decode_zone, normalize_address, normalize_addresses, split_listen_address
+from danube_raft.config.addresses import (
+    decode_zone,
+    is_address,
+    normalize_address,
+    normalize_addresses,
+    split_listen_address,
+)
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES, Configuration, EtcdMember
+
+MAX_DIAL_ADDRESSES = 4
+"""How many of one member's addresses a node tries."""
+
+MemberUrls: TypeAlias = Sequence[Sequence[str]]
+"""The peer URLs of each member."""
 
 
 def peer_url_address(url: str) -> str:
@@ -36,6 +49,20 @@ def first_peer_address(urls: Iterable[str]) -> str:
 def has_peer_url(urls: Iterable[str], raft_address: str) -> bool:
     """Whether one of these peer URLs names the address, in any spelling."""
     return normalize_address(raft_address) in normalize_addresses(peer_url_addresses(urls))
+
+
+def list_dial_addresses(address: str, member_urls: MemberUrls) -> tuple[str, ...]:
+    """Return `address`, followed by the other addresses of the member that lists it."""
+    urls = next((urls for urls in member_urls if has_peer_url(urls, address)), ())
+    spellings = {normalize_address(address): address}
+    for other_address in filter(is_address, map(peer_url_address, urls)):
+        spellings.setdefault(normalize_address(other_address), other_address)
+    return tuple(spellings.values())[:MAX_DIAL_ADDRESSES]
+
+
+def rows_with_several_urls(configuration: Configuration) -> tuple[EtcdMember, ...]:
+    """Return the rows of the members and reservations that may be reachable at another than their Raft address."""
+    return tuple(row for row in configuration.etcd_members if len(row.peer_urls) > 1)
 
 
 def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMember | None:

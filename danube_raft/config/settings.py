@@ -194,9 +194,10 @@ class Config:
         doc="Name under which etcd's member list shows this node. If it never had a name, its Raft address is "
             "shown.")
     etcd_peer_urls: str = setting(ETCD, "",
-        doc="Comma-separated peer URLs that etcd's member list shows for this node. They do not affect connections. "
-            "Once the cluster has stored URLs, only `etcdctl member update` or a new Raft address changes them. If "
-            "empty, `http://` and the Raft address are shown.")
+        doc="Comma-separated peer URLs that etcd's member list shows for this node. If they include its Raft address, "
+            "peers try the other URLs while that address is unreachable. Once the cluster has stored URLs, only "
+            "`etcdctl member update` or a new Raft address changes them. If empty, "
+            "`http://` and the Raft address are shown.")
     etcd_max_learners: int = setting(ETCD, 0, low=0,
         doc="Number of learners at which etcd's MemberAdd rejects another learner, or 0 for no limit. The leader's "
             "value applies. Corresponds to etcd's `--max-learners`.")

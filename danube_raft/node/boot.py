@@ -8,6 +8,7 @@ in `bootstrap/handler.py`, which the child processes do not import.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -15,10 +16,10 @@ from typing import NamedTuple, Self
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.cluster_key_file import read_delivered_keys
-from danube_raft.storage.data_dir import DataDir
+from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, DataDir
 from danube_raft.wire import codec, peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
-from danube_raft.wire.entry import BootstrapRecord
+from danube_raft.wire.entry import BootstrapRecord, Configuration, EtcdMember, Member, pack_configuration
 
 
 class Identity(NamedTuple):
@@ -68,6 +69,19 @@ class Boot(NamedTuple):
         return cls(
             Config(**config), Identity(*identity), bootstrap_record, pid, read_only, replaces, keys, *plain_fields
         )
+
+
+def pack_bootstrap_configuration(
+    members: tuple[Member, ...], rows: Iterable[EtcdMember], reservations: tuple[EtcdMember, ...] = ()
+) -> bytes:
+    """Pack the configuration of a `BootstrapRecord`, with those of `rows` that belong to members.
+
+    The rows are omitted if they do not fit, because the node receives or publishes them as soon as the cluster runs.
+    """
+    member_rows = [row for row in rows if row.node_id]
+    payload = pack_configuration(Configuration(members, etcd_members=(*member_rows, *reservations)))
+    is_too_large = len(payload) > MAX_BOOTSTRAP_RECORD_BYTES
+    return pack_configuration(Configuration(members, etcd_members=reservations)) if is_too_large else payload
 
 
 def requested_bootstrap_record(header: peer.Header, message: peer.PrepareInit) -> BootstrapRecord:

@@ -27,6 +27,7 @@ from danube_raft.config.certificate_faults import (
 )
 from danube_raft.config.certificates import describe_client_rejection, read_revoked_client_serials, server_context
 from danube_raft.config.peer_certificates import build_peer_context, own_certificate_prefix
+from danube_raft.config.peer_urls import configured_etcd_member, list_dial_addresses
 from danube_raft.config.tls_context import create_lenient_client, present_chain
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection
@@ -114,8 +115,11 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         yield CertificateObstacle(f": {_describe_handshake_error(error)}")
         return
     session = client if is_listener else server
-    if is_listener and (mismatch := describe_host_mismatch(session, certificate_name(config.raft_address))):
-        yield CertificateObstacle(f", {mismatch}")
+    addresses = list_dial_addresses(config.raft_address, [configured_etcd_member(config, 0).peer_urls])
+    if is_listener and all(
+        mismatches := [describe_host_mismatch(session, certificate_name(each)) for each in addresses]
+    ):
+        yield CertificateObstacle(f", {mismatches[0]}")
     if rejection := describe_rejection(config, session):
         yield CertificateObstacle(f", {rejection}", is_certain=False)
 

@@ -37,7 +37,7 @@ from typing import Any
 from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS, make_socket_paths_absolute
-from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty
 from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import bind_tcp_socket
@@ -158,6 +158,7 @@ def provide_cluster_keys(
     config: Config,
     data_dir: DataDir,
     stop_descriptors: tuple[int, ...],
+    member_urls: MemberUrls,
     known_keys: tuple[ClusterKey, ...],
     list_recipients: Callable[[], tuple[str, ...] | None],
     view: NodeView | None = None,
@@ -186,7 +187,7 @@ def provide_cluster_keys(
     def show_wait_reason(reason: str) -> None:
         status_view.wait_reason = lambda: reason
 
-    sender = start_key_delivery(config, data_dir, stop_descriptors, list_recipients, show_wait_reason)
+    sender = start_key_delivery(config, data_dir, stop_descriptors, list_recipients, show_wait_reason, member_urls)
     if sender is None:
         yield None
         return
@@ -201,6 +202,7 @@ def ensure_cluster(
     stop_descriptors: tuple[int, ...],
     view: NodeView | None = None,
     cluster_keys: tuple[ClusterKey, ...] = (),
+    member_urls: MemberUrls = (),
 ) -> bool:
     """Wait until the node belongs to a cluster. False if one of `stop_descriptors` became readable or closed first.
 
@@ -216,10 +218,12 @@ def ensure_cluster(
         return True
     check_can_start_empty(config)
     if config.seed_nodes:
-        bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
+        bootstrap_handler = Bootstrap(
+            config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000, member_urls
+        )
         if view is not None:
             view.wait_reason = lambda: bootstrap_handler.wait_reason
-        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
+        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
             Loop(bootstrap_handler, endpoints, config, stop_descriptors).run()
         return bootstrap_handler.done
     bootstrap_record = data_dir.read_bootstrap_record()
@@ -317,20 +321,28 @@ def _log_start(config: Config, data_dir: DataDir) -> None:
     _log_open_ports(config)
 
 
-def serve(config: Config, application_pipe: int | None = None, view: NodeView | None = None) -> int:
+def serve(
+    config: Config, application_pipe: int | None = None, view: NodeView | None = None, member_urls: MemberUrls = ()
+) -> int:
     """Run a node until it is stopped, with this process as its supervisor. Raises Fatal when the node cannot run.
 
     `application_pipe` closes when the embedding application stops the node or exits. `view` receives the node's status.
+    `member_urls` are the peer URLs of the seeds, which a node without a cluster cannot learn from its data directory.
     """
     check_syscall_filter()
     systemd = Systemd(embedded=application_pipe is not None)
     with closing(ForkServer()) as fork_server:
         fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
-        return _supervise(config, application_pipe, view or NodeView(), systemd, fork_server)
+        return _supervise(config, application_pipe, view or NodeView(), systemd, fork_server, member_urls)
 
 
 def _supervise(
-    config: Config, application_pipe: int | None, view: NodeView, systemd: Systemd, fork_server: ForkServer
+    config: Config,
+    application_pipe: int | None,
+    view: NodeView,
+    systemd: Systemd,
+    fork_server: ForkServer,
+    member_urls: MemberUrls,
 ) -> int:
     original_umask = os.umask(0o077)
     view.log_relay = relay_standard_streams(logs.format_drop_warning)
@@ -353,9 +365,11 @@ def _supervise(
 
         running.enter_context(serve_health(config, view))
         keys = running.enter_context(
-            provide_cluster_keys(config, data_dir, stop_descriptors, known_keys, lambda: view.key_recipients, view)
+            provide_cluster_keys(
+                config, data_dir, stop_descriptors, member_urls, known_keys, lambda: view.key_recipients, view
+            )
         )
-        if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys):
+        if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls):
             return stop_request.exit_code
 
         probe_process.close()
@@ -367,13 +381,18 @@ def _supervise(
         return stop_request.exit_code
 
 
-def run(config: Config, annotate_error: Callable[[str], str] = str, view: NodeView | None = None) -> int:
+def run(
+    config: Config,
+    annotate_error: Callable[[str], str] = str,
+    view: NodeView | None = None,
+    member_urls: MemberUrls = (),
+) -> int:
     """`serve` for the command line. Prints an error as one line on standard error and returns the exit code.
 
     `annotate_error` may add to the error's message where the settings that it mentions came from.
     """
     try:
-        return serve(config, view=view)
+        return serve(config, view=view, member_urls=member_urls)
     except errors.Fatal as error:
         print(f"error: {annotate_error(error.message)}", file=sys.stderr)  # noqa: T201 -- why the node exited
         return error.exit_code

@@ -22,12 +22,13 @@ import psutil
 from danube_raft.config import MIB, Config
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.native_ports import has_other_seeds
-from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.config.peer_urls import check_can_start_empty, list_dial_addresses
 from danube_raft.errors import Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport
 from danube_raft.net import lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.bootstrap.conversion import forecast
+from danube_raft.node.bootstrap.conversion.handler import list_member_urls
 from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
 from danube_raft.node.certificate_check import find_certificate_obstacles
 from danube_raft.node.key_delivery.channel import NotListening, connect
@@ -220,13 +221,18 @@ def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findi
 def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | None, findings: Findings) -> None:
     addresses = list_other_addresses(config, report)
     for address in addresses:
-        try:
-            connect(address).close()
-        except NotListening as error:
+        dial_addresses, failures = list_dial_addresses(address, list_member_urls(report)), []
+        for dial_address in dial_addresses:
+            try:
+                connect(dial_address).close()
+                break
+            except NotListening as error:
+                failures.append(f"{dial_address} is unreachable: {error}")
+        else:
             # Once this member is stopped, the others are probably stopped too.
-            is_obstacle = occupant is not None or not lookup(address)
+            is_obstacle = occupant is not None or not any(map(lookup, dial_addresses))
             (findings.obstacles if is_obstacle else findings.warnings).append(
-                f"the member at {address} is unreachable: {error}. The conversion waits for all members, so start "
+                f"the member at {', and '.join(failures)}. The conversion waits for all members, so start "
                 "it, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
             )
     findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")

@@ -26,7 +26,8 @@ KNOWN_SETUPS = {
     "trailing-dot": (SWAPPED, complete_setup(spelling="trailing dot", peer_tls="CA")),
     "ipv6-peers": (SWAPPED, complete_setup(network="fd00::1", listen="0.0.0.0")),
     "mixed-schemes": (REFUSED, complete_setup(peer_tls="one plaintext member")),
-    "unreachable-url": (REFUSED, complete_setup(peer_urls="first is unreachable")),
+    "unreachable-url": (SWAPPED, complete_setup(peer_urls="first is unreachable", size=3)),
+    "unreachable-url-tls": (SWAPPED, complete_setup(peer_urls="first is unreachable", peer_tls="CA", spelling="name")),
 }
 """Set-ups whose swap once failed. They are not seeds, because a new choice in the generator changes a seed's set-up."""
 

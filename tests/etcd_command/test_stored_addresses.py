@@ -156,3 +156,50 @@ def test_swap_works_with_any_spelling(tmp_path, scheme, advertised_host, listen_
         hosts.stop()
         hosts.run(*DANUBE_RAFT)
         assert_healthy(hosts)
+
+
+def add_unreachable_first_url(host):
+    """Nothing listens at the new URL, and no certificate is valid for it."""
+    urls = [host.peer_url.replace("127.0.0.1", "127.0.0.10"), host.peer_url]
+    host.flags["initial-advertise-peer-urls"] = ",".join(urls)
+    return urls
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("is_swap", [True, False])
+def test_cluster_works_although_no_first_url_does(tmp_path, scheme, is_swap):
+    with create_hosts(tmp_path, 3, scheme) as hosts:
+        urls = {host.name: add_unreachable_first_url(host) for host in hosts}
+        for host in hosts:
+            host.flags["initial-cluster"] = ",".join(f"{name}={url}" for name in urls for url in urls[name])
+
+        def assert_serving():
+            for host in hosts:
+                host.put("key", host.name)
+                assert {member["name"]: member["peerURLs"] for member in host.list_members()} == urls
+
+        if is_swap:
+            hosts.run(etcd_program(ETCD_VERSIONS[-1]))
+            assert_serving()
+            hosts.stop()
+        hosts.run(*DANUBE_RAFT)
+        assert_serving()
+
+        first, _, replaced = hosts
+        member_id = read_member_id(replaced)
+        replaced.stop()
+        shutil.rmtree(replaced.data_dir)
+        first.call("cluster/member/remove", ID=member_id)
+        first.call("cluster/member/add", peerURLs=urls[replaced.name])
+        replaced.flags["initial-cluster-state"] = "existing"
+        restart(replaced, *DANUBE_RAFT)
+        until(lambda: all(member.get("name") for member in first.list_members()), "the new member", START_S)
+        assert_serving()
+
+        hosts.stop()
+        remove_initial_flags(hosts)
+        for host in hosts:
+            (host.data_dir / "cluster.key").unlink(missing_ok=True)
+        hosts.run(*DANUBE_RAFT)
+        assert_serving()

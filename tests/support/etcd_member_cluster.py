@@ -12,7 +12,8 @@ from stepped_node import CLUSTER_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
-from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
+from danube_raft.config.peer_urls import configured_etcd_member, find_reservation, rows_with_several_urls
+from danube_raft.node.boot import pack_bootstrap_configuration
 from danube_raft.node.consensus.etcd_members import list_members
 from danube_raft.wire import local
 from danube_raft.wire.entry import (
@@ -109,7 +110,7 @@ class EtcdMemberCluster(SteppedCluster):
         config, members = host_config(host, **self._settings), self.configuration.members
         reservation = find_reservation(self.configuration, config.raft_address)
         rows = (EtcdMember(reservation.member_id),) if reservation else ()
-        packed = pack_configuration(Configuration(members, etcd_members=rows))
+        packed = pack_bootstrap_configuration(members, rows_with_several_urls(self.configuration), rows)
         node = HostNode(self, config, next(self._node_ids), BootstrapRecord(CLUSTER_ID, members[0].node_id, packed, 1))
         self.nodes[node.node_id] = self.node_by_host[host] = node
         return node

@@ -54,7 +54,6 @@ PLAIN_SHARE = 0.15
 OBSTACLE_WEIGHT = 0.25
 """An obstacle is rare, because it keeps the other choices of its set-up from the swap."""
 OBSTACLES = {
-    ("peer_urls", "first is unreachable"): r"the member at \S+78 is unreachable",
     ("peer_tls", "one plaintext member"): "same scheme",
     ("layout", "WAL directory"): "wal.dir.* is not supported",
     ("layout", "WAL directory in place"): "wal.dir.* is not supported",

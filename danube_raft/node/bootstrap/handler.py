@@ -31,9 +31,9 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import MAX_SEEDS, Config, are_member_addresses, is_same_address
-from danube_raft.config.peer_urls import configured_etcd_member, find_reservation
+from danube_raft.config.peer_urls import MemberUrls, configured_etcd_member, find_reservation, rows_with_several_urls
 from danube_raft.kv import limits
-from danube_raft.node.boot import requested_bootstrap_record
+from danube_raft.node.boot import pack_bootstrap_configuration, requested_bootstrap_record
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
 from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, NODE_ID_LIMIT, DataDir
@@ -43,10 +43,8 @@ from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
     BootstrapRecord,
-    Configuration,
     EtcdMember,
     Member,
-    pack_configuration,
     unpack_configuration,
 )
 
@@ -68,6 +66,7 @@ class Bootstrap(Handler):
         data_dir: DataDir,
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
+        member_urls: MemberUrls = (),
     ) -> None:
         identity = data_dir.read_identity()
         assert identity is not None, "a node has an identity before it bootstraps"
@@ -79,7 +78,9 @@ class Bootstrap(Handler):
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
-        self._seeds = Seeds(config.seed_nodes, self._own_member, config.has_cluster_key, config.raft_listen)
+        self._seeds = Seeds(
+            config.seed_nodes, self._own_member, config.has_cluster_key, config.raft_listen, member_urls
+        )
         self._should_join = config.join and not config.has_cluster_key
         self._may_bootstrap = config.may_bootstrap
         self._own_etcd_member = configured_etcd_member(config, identity.node_id)
@@ -349,7 +350,9 @@ class Bootstrap(Handler):
             return [reason]
         # The record names the reservation, because the node must not join if an admin removes it in the meantime.
         reservations = (EtcdMember(reservation.member_id),) if reservation and not has_member_address else ()
-        packed_configuration = pack_configuration(Configuration(configuration.members, etcd_members=reservations))
+        packed_configuration = pack_bootstrap_configuration(
+            configuration.members, rows_with_several_urls(configuration), reservations
+        )
         bootstrap_record = BootstrapRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
         )
@@ -384,10 +387,7 @@ class Bootstrap(Handler):
     def _create_bootstrap_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
         members, etcd_members = self._seeds.members(), self._seeds.etcd_members(self._own_etcd_member)
-        packed_configuration = pack_configuration(Configuration(members, etcd_members=etcd_members))
-        if len(packed_configuration) > MAX_BOOTSTRAP_RECORD_BYTES:
-            # The members publish their names and URLs as soon as the cluster runs.
-            packed_configuration = pack_configuration(Configuration(members))
+        packed_configuration = pack_bootstrap_configuration(members, etcd_members)
         self._persist_bootstrap_record(
             BootstrapRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
         )

@@ -5,6 +5,8 @@
 - Only the reply to the request in flight is accepted. Every reply accepted after `cancel_requests` was therefore sent
   after that call.
 - A seed is this node itself if it has this node's advertised address, or replies with this node's ID.
+- A seed with several peer URLs is dialed at the next one after each request without a reply. A URL may lead to another
+  node, as `localhost` does, so the reply must identify the seed.
 - Seed lists are compared as sets of normalized addresses, so every node must have the same list.
 
 `handler.py` decides what to do; the sockets are in `transport/peers.py`.
@@ -12,6 +14,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 
 from danube_raft.config import (
@@ -21,6 +24,7 @@ from danube_raft.config import (
     normalize_address,
     normalize_addresses,
 )
+from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
 from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
 from danube_raft.wire import features
@@ -36,18 +40,35 @@ MAX_REPLY_AGE_MS = 2_000
 class Seed:
     """One seed: the request in flight, and the last reply."""
 
-    def __init__(self, address: str, is_self: bool) -> None:
+    def __init__(self, address: str, is_self: bool, member_urls: MemberUrls) -> None:
         self.address = address
-        self.edge = SEED + address
+        self.dial_addresses = deque(list_dial_addresses(address, member_urls))
+        """The address in use comes first."""
         self.is_self = is_self
         self.info: NodeInfo | None = None
         self.next_probe_due_at = 0
         self._reply_received_at = 0
         self._nonce = 0
+        self._is_unanswered = False
+
+    @property
+    def edge(self) -> str:
+        return SEED + self.dial_addresses[0]
+
+    def is_other_node(self, info: NodeInfo, own_node_id: int) -> bool:
+        """Whether a reply shows that the peer URL in use leads to another node than this seed."""
+        if len(self.dial_addresses) == 1 or normalize_address(info.raft_addr) in normalize_addresses(
+            self.dial_addresses
+        ):
+            return False
+        # At its Raft address, a seed may advertise an alias.
+        return self.dial_addresses[0] != self.address or info.node_id == own_node_id
 
     def record_request(self, nonce: int, now: int) -> None:
         """Record that a request with this nonce is being sent."""
-        self._nonce = nonce
+        if self._is_unanswered:
+            self.dial_addresses.rotate(-1)
+        self._nonce, self._is_unanswered = nonce, True
         self.next_probe_due_at = now + REPLY_TIMEOUT_MS
 
     def cancel_request(self, now: int) -> None:
@@ -60,7 +81,7 @@ class Seed:
         if not self._nonce or info.nonce != self._nonce:
             return False
         self.cancel_request(now)
-        self.info, self._reply_received_at = info, now
+        self.info, self._reply_received_at, self._is_unanswered = info, now, False
         return True
 
     def has_recent_reply(self, now: int) -> bool:
@@ -72,14 +93,21 @@ class Seeds:
     """All seeds of the node `own_member`, in the order of its configuration."""
 
     def __init__(
-        self, addresses: tuple[str, ...], own_member: Member, has_cluster_key: bool = False, listen_address: str = ""
+        self,
+        addresses: tuple[str, ...],
+        own_member: Member,
+        has_cluster_key: bool = False,
+        listen_address: str = "",
+        member_urls: MemberUrls = (),
     ) -> None:
         self._listen_address = listen_address
         self.addresses = addresses
         self._cluster_key_hint = ", with the same cluster key as this node" if has_cluster_key else ""
         self._own_member = own_member
-        self._seeds = [Seed(address, is_same_address(address, own_member.raft_addr)) for address in addresses]
-        self._seeds_by_edge = {seed.edge: seed for seed in self._seeds}
+        self._seeds = [
+            Seed(address, is_same_address(address, own_member.raft_addr), member_urls) for address in addresses
+        ]
+        self._seeds_by_edge = {SEED + address: seed for seed in self._seeds for address in seed.dial_addresses}
 
     @property
     def others(self) -> list[Seed]:
@@ -89,7 +117,7 @@ class Seeds:
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale."""
         seed = self._seeds_by_edge[edge]
-        if not seed.receive(info, now):
+        if seed.is_other_node(info, self._own_member.node_id) or not seed.receive(info, now):
             return False
         seed.is_self = info.node_id == self._own_member.node_id
         return True

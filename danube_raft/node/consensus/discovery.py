@@ -7,6 +7,7 @@
   its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
 - Under etcd's rules, the stored peer URLs determine a member's address. After `etcdctl member update`, the node probes
   its new URL and moves once it receives its own reply, so an update that precedes the new listener interrupts nothing.
+- Members with several peer URLs are always probed, so that the links use a URL that works (`routes.py`).
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
 - A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
   leaves time for the response to a MemberRemove that it has served itself, as etcd does.
@@ -209,7 +210,7 @@ class Discovery(Collaborator):
         if own_member is not None:
             return join_messages
         for node_id, address in self._nodes.addresses.items():
-            self._prober.send(address, node_id, self._join_message)
+            self._prober.send(self._nodes.routes.choose(address), node_id, self._join_message)
         return []
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
@@ -245,7 +246,10 @@ class Discovery(Collaborator):
         target_addresses = {
             seed for seed in self._config.seed_nodes if normalize_address(seed) not in normalized_addresses
         }
-        target_addresses |= self._nodes.addresses_to_recheck | {self._updated_address(core)} - {""}
+        urgent_addresses = self._nodes.addresses_to_recheck | set(
+            filter(self._nodes.routes.has_alternatives, known_addresses)
+        )
+        target_addresses |= urgent_addresses | {self._updated_address(core)} - {""}
         # The only member has no node to find, and an unrelated node may have taken its previous port.
         if not core.leader_id and (known_addresses or self._has_peers):
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
@@ -253,9 +257,7 @@ class Discovery(Collaborator):
             target_addresses |= known_addresses | {member.raft_addr for member in members}
         target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
-        interval_ms = (
-            SEED_PROBE_INTERVAL_MS if core.leader_id and not self._nodes.addresses_to_recheck else PROBE_INTERVAL_MS
-        )
+        interval_ms = SEED_PROBE_INTERVAL_MS if core.leader_id and not urgent_addresses else PROBE_INTERVAL_MS
         if not target_addresses:
             self._next_probe_at = NEVER
         elif now >= self._next_probe_at or self._next_probe_at > now + interval_ms:
@@ -268,7 +270,8 @@ class Discovery(Collaborator):
         addresses: set[str] = set()
         # Followers exchange no messages, so they would all appear silent to each other.
         if core.leader_id in (0, self._identity.node_id):
-            addresses = self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now)
+            for address in self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now):
+                addresses.update(self._nodes.routes.list_addresses(address))
             addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
         if addresses != self._key_recipients:
             self._key_recipients = addresses
@@ -278,13 +281,17 @@ class Discovery(Collaborator):
         if isinstance(reply, NotRaftPort):
             self._prober.record_reply(reply.address, reply, now)
         elif isinstance(reply.message, peer.NodeInfo):
-            address = reply.envelope[0].decode()
+            dialed_address = reply.envelope[0].decode()
+            address = self._nodes.record_route(dialed_address, reply.message, now)
+            self._prober.record_reply(dialed_address, reply.message, now)
             self._prober.record_reply(address, reply.message, now)
             self._on_node_info(core, address, reply.message, now)
 
     def _on_node_info(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
-        if info.node_id == self._identity.node_id and address == self._updated_address(core):
-            self._move_to(core, address, now)
+        if info.node_id == self._identity.node_id:
+            new_address = self._updated_address(core)
+            if new_address and address in self._nodes.routes.list_addresses(new_address):
+                self._move_to(core, new_address, now)
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._identity.cluster_id:
@@ -303,7 +310,7 @@ class Discovery(Collaborator):
                 address,
                 info.cluster_id,
             )
-        elif info.initialised:
+        elif info.initialised and not self._is_alternative_address(address):
             seed_cluster_status = (
                 info.cluster_id,
                 info.leader_id != 0 and not self._was_address_removed(core, address),
@@ -311,6 +318,10 @@ class Discovery(Collaborator):
             if self._other_cluster_seeds.get(address) != seed_cluster_status:
                 self._other_cluster_seeds[address] = seed_cluster_status
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+
+    def _is_alternative_address(self, address: str) -> bool:
+        """Whether `address` is a peer URL of a member, but not its Raft address."""
+        return any(address in self._nodes.routes.list_addresses(each)[1:] for each in self._nodes.addresses.values())
 
     def _warn_if_reservation_is_missing(self, core: Core) -> None:
         configuration, address = self._newest_configuration(core), self._address

@@ -123,7 +123,7 @@ class Consensus(Handler):
         nodes = self._known_nodes = KnownNodes(state)
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
-        prober = NodeProber(state.identity, state.outbox)
+        prober = NodeProber(state.identity, state.outbox, nodes.routes)
         elections = self._elections = Elections(state.config, state.identity.node_id, nodes)
         snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
         member_changes = MemberChanges(state, nodes, prober)

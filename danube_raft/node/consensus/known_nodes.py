@@ -22,6 +22,7 @@ from typing import NamedTuple
 from danube_raft.config import NEVER, is_same_address, normalize_address
 from danube_raft.config.peer_urls import has_peer_url
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.routes import Routes
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
@@ -78,6 +79,9 @@ class KnownNodes(Collaborator):
         """Address of each node that was known until recently, and when its link closes."""
         self.addresses: dict[int, str] = {}
         """The address of each node that this node is connected to, by id."""
+        self.routes = Routes(state.identity.cluster_id)
+        self._link_addresses: dict[int, str] = {}
+        """`addresses`, as the links dial them."""
         self._public_keys = {member.node_id: member.key for member in self._bootstrap_configuration.members}
         """By ID: the public key of each node whose messages are accepted."""
         self._have_peers_changed = True
@@ -167,6 +171,13 @@ class KnownNodes(Collaborator):
         if is_same_address(address, self._configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
 
+    def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
+        """Record a probe reply, and return the Raft address for which it counts."""
+        old_route = self.routes.choose(info.raft_addr)
+        address = self.routes.record_response(address, info, now)
+        self._have_peers_changed |= self.routes.choose(info.raft_addr) != old_route
+        return address
+
     def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
         for node_id in node_ids & self._ids_with_unconfirmed_address:
             self._changed_addresses.pop(node_id, None)
@@ -214,9 +225,12 @@ class KnownNodes(Collaborator):
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
-        if addresses != self.addresses:
-            self.addresses = addresses
-            self._outbox.append((LINKS, SetPeers(tuple(addresses.items()))))
+        self.addresses = addresses
+        self.routes.set_configurations(self.remote_configuration.configuration, self.configuration)
+        link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
+        if link_addresses != self._link_addresses:
+            self._link_addresses = link_addresses
+            self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         """When the link to a former member closes."""

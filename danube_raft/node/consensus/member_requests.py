@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from danube_raft.config import is_address, is_same_address, normalize_address, normalize_addresses
-from danube_raft.config.peer_urls import find_reservation
+from danube_raft.config.peer_urls import find_reservation, rows_with_several_urls
 from danube_raft.errors import (
     DanubeRaftError,
     InvalidArgument,
@@ -24,6 +24,7 @@ from danube_raft.errors import (
     NoLeader,
     Rejected,
 )
+from danube_raft.node.boot import pack_bootstrap_configuration
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.etcd_member_requests import (
     WAITING_FOR_CATCH_UP_MESSAGE,
@@ -52,10 +53,8 @@ from danube_raft.wire.entry import (
     LEARNER,
     LEAVING,
     VOTER,
-    Configuration,
     Member,
     MemberChangeRecord,
-    pack_configuration,
 )
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
@@ -234,7 +233,9 @@ class MemberRequests(Collaborator):
         self._check_seeds(new_node_info, recent_probe_results)
         self._member_changes.invited_addresses[new_node_info.node_id] = address
         if new_node_info.cluster_id != self._state.identity.cluster_id:
-            configuration = pack_configuration(Configuration(core.configuration.members))
+            configuration = pack_bootstrap_configuration(
+                core.configuration.members, rows_with_several_urls(core.configuration)
+            )
             invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
             self._prober.send(address, new_node_info.node_id, invitation)
         return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)

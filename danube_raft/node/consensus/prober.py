@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.routes import Routes
 from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
 from danube_raft.wire import peer
 
@@ -30,14 +31,17 @@ class ProbeResult(NamedTuple):
 class NodeProber:
     """Sends probes, and caches the last reply from each address passed to `poll`."""
 
-    def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
+    def __init__(self, identity: Identity, outbox: list[tuple[str, Any]], routes: Routes) -> None:
         self._identity = identity
         self._outbox = outbox
+        self._routes = routes
         self._last_probe_time_by_address: dict[str, int] = {}
         self._probe_results_by_address: dict[str, ProbeResult] = {}
 
     def probe(self, address: str) -> None:
-        self.send(address, 0, peer.GetNodeInfo(1))
+        """Probe `address`, and the other addresses of its member."""
+        for dial_address in self._routes.list_addresses(address):
+            self.send(dial_address, 0, peer.GetNodeInfo(1))
 
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
         """Send a message to node `receiver` (0: any) at `address`."""

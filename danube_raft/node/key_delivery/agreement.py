@@ -13,14 +13,18 @@ quotes a ticket from before T, which pass 2 has voided. One pass would not be en
 that has responded, from a node that loses its disk before it responds.
 
 A node that is down, or that has a key, issues no ticket and thereby prevents a new key.
+
+A member with several peer URLs may respond at any of them. A URL may lead to another node, as `localhost` does, so
+among such members one ticket never counts for two addresses.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from typing import TypeAlias
 
 from danube_raft.config import is_same_address, normalize_address, normalize_addresses
+from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
 from danube_raft.wire.credentials import KEY_BYTES, ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
 
@@ -35,11 +39,17 @@ class KeyAgreement:
     """The state of a node without a key, from the start of its process until `keys` is set."""
 
     def __init__(
-        self, own_address: str, addresses: Iterable[str], may_generate: bool, random_bytes: Callable[[int], bytes]
+        self,
+        own_address: str,
+        addresses: Iterable[str],
+        may_generate: bool,
+        random_bytes: Callable[[int], bytes],
+        member_urls: MemberUrls = (),
     ) -> None:
         self.keys: tuple[ClusterKey, ...] = ()
         self._own_address = own_address
         self._random_bytes = random_bytes
+        self._member_urls = [urls for urls in member_urls if len(urls) > 1]
         self.greeting = KeyWanted(random_bytes(TICKET_BYTES), tuple(sorted({*addresses})), may_generate)
 
     def handle_request(self, request: ConfirmNoKey | DeliverKey) -> TicketReply:
@@ -59,10 +69,14 @@ class KeyAgreement:
         """
         own_greeting = self.greeting
         tickets: dict[str, bytes] = {}
+        dialed_addresses: dict[str, str] = {}
         addresses_by_obstacle: dict[str, list[str]] = {}
         lowest_address = own_greeting.addresses[0]
         for address in own_greeting.addresses:
-            greeting = own_greeting if is_same_address(address, self._own_address) else (yield address, None)
+            greeting: DeliveryMessage | str = own_greeting
+            if not is_same_address(address, self._own_address):
+                known_tickets = (own_greeting.ticket, *tickets.values())
+                dialed_addresses[address], greeting = yield from self._fetch_greeting(address, known_tickets)
             if not isinstance(greeting, KeyWanted):
                 addresses_by_obstacle.setdefault(str(greeting), []).append(address)
             elif obstacle := self._describe_disagreement(greeting):
@@ -81,12 +95,28 @@ class KeyAgreement:
         if normalize_address(lowest_address) not in own_addresses:
             return f"{lowest_address} has the lowest address and generates the key"
         for ticket, address in {ticket: address for address, ticket in tickets.items()}.items():
-            if ticket != own_greeting.ticket and (yield address, ConfirmNoKey(ticket)) != TicketReply(True):
+            if ticket != own_greeting.ticket and (yield dialed_addresses[address], ConfirmNoKey(ticket)) != TicketReply(
+                True
+            ):
                 return f"{address} has not confirmed that it has no key"
         if self._is_valid(own_greeting.ticket):
             # No secret key is known for this admin key. `danube-raft key admin` replaces it if necessary.
             self.keys = (ClusterKey(self._random_bytes(KEY_BYTES), self._random_bytes(KEY_BYTES)),)
         return ""
+
+    def _fetch_greeting(
+        self, address: str, known_tickets: Collection[bytes]
+    ) -> Generator[tuple[str, None], DeliveryMessage | str, tuple[str, KeyWanted | str]]:
+        """Return the address at which the node has responded and its greeting, or else why it has not responded."""
+        causes = []
+        for dial_address in list_dial_addresses(address, self._member_urls):
+            response = yield dial_address, None
+            if isinstance(response, KeyWanted):
+                if not (self._member_urls and response.ticket in known_tickets):
+                    return dial_address, response
+                response = "another member responds there"
+            causes.append(str(response) if dial_address == address else f"at {dial_address}: {response}")
+        return address, ", and ".join(causes)
 
     def _is_valid(self, ticket: bytes) -> bool:
         return not self.keys and ticket == self.greeting.ticket

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from danube_raft.config import Config
-from danube_raft.config.peer_urls import check_can_start_empty
+from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty, list_dial_addresses
 from danube_raft.node.certificate_check import check_certificates
 from danube_raft.node.key_delivery.log import log
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
@@ -24,6 +24,7 @@ from danube_raft.node.key_delivery.sender import KeySender
 from danube_raft.node.rejoin import read_newest_configuration
 from danube_raft.storage.cluster_key_file import has_delivered_keys
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
+from danube_raft.wire.entry import Member
 
 
 def start_key_delivery(
@@ -32,6 +33,7 @@ def start_key_delivery(
     stop_descriptors: tuple[int, ...],
     list_recipients: Callable[[], tuple[str, ...] | None],
     on_wait: Callable[[str], None],
+    member_urls: MemberUrls = (),
 ) -> KeySender | None:
     """Wait for the cluster key, and return its sender; None if one of `stop_descriptors` became readable first.
 
@@ -40,28 +42,38 @@ def start_key_delivery(
     _warn_about_weak_authentication(config)
     directory, identity = Path(config.data_dir), data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
-    if identity.cluster_id:
-        addresses = () if has_delivered_keys(directory) else _list_member_addresses(config, data_dir, identity)
-    else:
+    if not identity.cluster_id:
         check_can_start_empty(config)
         addresses = config.seed_nodes
+    elif has_delivered_keys(directory):
+        addresses = ()
+    else:
+        configuration = read_newest_configuration(data_dir)
+        addresses = _list_member_addresses(config, configuration.members, identity)
+        member_urls = [row.peer_urls for row in configuration.etcd_members]
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
     # A node that has the key or is alone needs no handshake. A seed list may name this node by an unknown alias.
     is_dialed = not may_generate or (config.raft_address in addresses and len(set(addresses)) > 1)
     check_certificates(config, needs_peers=is_dialed and not has_delivered_keys(directory))
     keys = await_cluster_keys(
-        config, directory, addresses, stop_descriptors, may_generate=may_generate, on_wait=on_wait
+        config,
+        directory,
+        addresses,
+        stop_descriptors,
+        may_generate=may_generate,
+        member_urls=member_urls,
+        on_wait=on_wait,
     )
     if not keys:
         return None
-    first_recipients = addresses if may_generate else ()
+    other_addresses = [address for address in addresses if may_generate and address != config.raft_address]
+    first_recipients = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
     return KeySender(
         config, keys, lambda: first_recipients if (recipients := list_recipients()) is None else recipients
     )
 
 
-def _list_member_addresses(config: Config, data_dir: DataDir, identity: SavedIdentity) -> tuple[str, ...]:
-    members = read_newest_configuration(data_dir).members
+def _list_member_addresses(config: Config, members: tuple[Member, ...], identity: SavedIdentity) -> tuple[str, ...]:
     if not members:
         return config.seed_nodes
     own_ids = (identity.node_id, *identity.replaces)

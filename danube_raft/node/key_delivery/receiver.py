@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import cast
 
 from danube_raft.config import Config, split_listen_address
+from danube_raft.config.peer_urls import MemberUrls
 from danube_raft.errors import PortInUse
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.key_delivery.agreement import KeyAgreement
@@ -53,6 +54,7 @@ def await_cluster_keys(
     stop_descriptors: tuple[int, ...],
     *,
     may_generate: bool = True,
+    member_urls: MemberUrls = (),
     on_wait: Callable[[str], None] = lambda _: None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
@@ -62,7 +64,7 @@ def await_cluster_keys(
     """
     if keys := read_delivered_keys(directory):
         return keys
-    receiver = _KeyReceiver(config, tuple(addresses) or (config.raft_address,), may_generate)
+    receiver = _KeyReceiver(config, tuple(addresses) or (config.raft_address,), may_generate, member_urls)
     wait_log = new_limited_log()
     with ExitStack() as exit_stack:
         selector = exit_stack.enter_context(selectors.PollSelector())
@@ -99,8 +101,8 @@ def _listen(address: str) -> socket.socket:
 class _KeyReceiver:
     """The threads that drive a `KeyAgreement`."""
 
-    def __init__(self, config: Config, addresses: tuple[str, ...], may_generate: bool) -> None:
-        self.agreement = KeyAgreement(config.raft_address, addresses, may_generate, secrets.token_bytes)
+    def __init__(self, config: Config, addresses: tuple[str, ...], may_generate: bool, member_urls: MemberUrls) -> None:
+        self.agreement = KeyAgreement(config.raft_address, addresses, may_generate, secrets.token_bytes, member_urls)
         self.wait_reason = ""
         self.key_origin = "generated the cluster key"
         self._config = config

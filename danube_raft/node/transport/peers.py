@@ -17,6 +17,7 @@ from typing import Any
 import zmq
 
 from danube_raft.config import Config, is_same_address
+from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, resolve_in_background
@@ -440,8 +441,10 @@ class SeedLink:
 
 
 @contextmanager
-def bootstrap_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[dict[str, Endpoint]]:
-    """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and one link per seed.
+def bootstrap_endpoints(
+    config: Config, keys: NodeKeys | None = None, member_urls: MemberUrls = ()
+) -> Iterator[dict[str, Endpoint]]:
+    """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and links to the seeds.
 
     They have their own ZeroMQ context. Leaving the `with` block closes every connection and the port, so that the
     node's processes can then listen on the same address. Raises PortInUse or ConfigInvalid.
@@ -453,9 +456,9 @@ def bootstrap_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterato
         if keys is not None:
             endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining_keys.__contains__)
         endpoints[PEERS] = PeerPort(context, config, counters, keys)
-        for address in config.seed_nodes:
-            if not is_same_address(address, config.raft_address):
-                endpoints[SEED + address] = SeedLink(context, address, config, counters, keys)
+        seeds = [seed for seed in config.seed_nodes if not is_same_address(seed, config.raft_address)]
+        for address in dict.fromkeys(each for seed in seeds for each in list_dial_addresses(seed, member_urls)):
+            endpoints[SEED + address] = SeedLink(context, address, config, counters, keys)
         yield endpoints
     finally:
         for endpoint in endpoints.values():

@@ -9,7 +9,9 @@ from danube_raft.config import Config
 from danube_raft.config.peer_urls import check_can_start_empty
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.bootstrap.handler import Bootstrap
-from danube_raft.wire.entry import EtcdMember, pack_configuration, unpack_configuration
+from danube_raft.node.bootstrap.seeds import Seeds
+from danube_raft.wire.entry import VOTER, EtcdMember, Member, pack_configuration, unpack_configuration
+from danube_raft.wire.peer import NodeInfo
 
 MINUTE_MS = 60_000
 
@@ -80,3 +82,19 @@ def test_waiting_node_joins_once_its_address_is_reserved():
     first.data_dir.read_bootstrap_record = lambda: record
     assert world.run(world.have_all_joined, MINUTE_MS)
     assert (second.cluster_id, bootstrap_configuration(second).reservations) == (first.cluster_id, (EtcdMember(7),))
+
+
+def test_seed_is_dialed_at_its_next_url_until_it_responds_itself():
+    own_member = Member(1, VOTER, "h1:1", "")
+    seeds = Seeds(("h1:1", "h2:1"), own_member, member_urls=[[f"http://h2:{port}" for port in (1, 2, 3, 4)]])
+    (seed,) = seeds.others
+    responders = {"seed:h2:1": (1, "h1:1"), "seed:h2:3": (3, "h3:1"), "seed:h2:4": (2, "h2:1")}
+    edges = []
+    for nonce in range(1, 6):
+        seed.record_request(nonce, 0)
+        edges.append(seed.edge)
+        if seed.edge in responders:
+            node_id, address = responders[seed.edge]
+            seeds.receive(seed.edge, NodeInfo(node_id, 0, address, "", (), False, 0, nonce), 0)
+    assert edges == [f"seed:h2:{port}" for port in (1, 2, 3, 4, 4)]
+    assert [member.node_id for member in seeds.members()] == [1, 2]

@@ -5,6 +5,7 @@ delayed, also past the death of its sender or a restart of its receiver. TLS wou
 """
 
 import random
+from functools import partial
 
 import pytest
 from seeds import series
@@ -219,3 +220,22 @@ def test_nodes_agree_although_their_spellings_sort_differently():
     model = Model(0, [a, b])
     model.nodes |= {"A.:01": a, "B:1": b}
     model.run_until_all_have_key()
+
+
+def model_with_second_url(second_url_leads_to):
+    """The first address of the member `b:1` is unreachable."""
+    a, b = (ModelNode(address, AB) for address in AB)
+    model = Model(0, [a, b], partial(KeyAgreement, member_urls=[("http://a:1",), ("http://b:1", "http://other:1")]))
+    unreachable = ModelNode("b:1", AB)
+    unreachable.process = object()
+    model.nodes |= {"b:1": unreachable, "other:1": model.nodes[second_url_leads_to]}
+    model.run(500)
+    return model
+
+
+def test_member_may_confirm_at_its_second_url():
+    assert model_with_second_url("b:1").nodes["a:1"].keys
+
+
+def test_url_that_leads_to_another_member_does_not_confirm():
+    assert not model_with_second_url("a:1").distinct_keys

@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from danube_raft.config import MAX_SEEDS, Config, is_same_address, normalize_address
-from danube_raft.config.peer_urls import first_peer_address
+from danube_raft.config.peer_urls import MemberUrls, first_peer_address
 from danube_raft.errors import ConfigInvalid, Corrupt, Fatal
 from danube_raft.etcd_file import comparison
 from danube_raft.etcd_file.completeness import decide_completeness
@@ -31,6 +31,7 @@ from danube_raft.etcd_file.hashes import DatabaseHashes, RevisionRange
 from danube_raft.etcd_file.member_dir import MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 from danube_raft.kv import limits
+from danube_raft.node.boot import pack_bootstrap_configuration
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.job import fatal_error
@@ -98,11 +99,11 @@ class ConversionBootstrap(Bootstrap):
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        super().__init__(config, staging_dir, random_below, wall_clock_ms)
+        self._report = MemberDirReport.unpack(offer.packed_report)
+        super().__init__(config, staging_dir, random_below, wall_clock_ms, list_member_urls(self._report))
         self.error: Fatal | None = None
         self._staging_dir = staging_dir
         self._offer = offer
-        self._report = MemberDirReport.unpack(offer.packed_report)
         self._start_hasher = start_hasher
         self._hasher: Hasher | None = None
         self._hashed_ranges: list[RevisionRange] = []
@@ -231,14 +232,14 @@ class ConversionBootstrap(Bootstrap):
                 f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
                 f"joined: {_RESTART_ETCD}"
             )
-        known_addresses = {member.member_id: member_address(member) for member in self._report.members}
+        known_addresses = {member.member_id: first_peer_address(member.peer_urls) for member in self._report.members}
         present_ids = {participant.report.member_id for participant in participants}
         for member in members:
-            known_address = known_addresses[member.member_id]
-            if member.member_id not in present_ids and not is_same_address(known_address, member_address(member)):
+            address = first_peer_address(member.peer_urls)
+            if member.member_id not in present_ids and not is_same_address(known_addresses[member.member_id], address):
                 raise ConfigInvalid(
                     f"the database at {self._own_member.raft_addr} is from before member {member.label} moved to "
-                    f"{member_address(member)}: {_RESTART_ETCD}"
+                    f"{address}: {_RESTART_ETCD}"
                 )
 
     def _advance_hasher(self, participants: list[Participant]) -> Fatal | None:
@@ -296,7 +297,10 @@ class ConversionBootstrap(Bootstrap):
     def _advance_plan(self, participants: list[Participant], now: int) -> list[str]:
         """As the source, compare the databases, convert this node's, and then request the agreements."""
         # The plan lists learners as voters, because only the first snapshot determines a member's kind.
-        planned_members = pack_configuration(Configuration(tuple(participant.member for participant in participants)))
+        planned_members = pack_bootstrap_configuration(
+            tuple(participant.member for participant in participants),
+            _list_rows_with_several_urls(self._report, participants),
+        )
         if self._plan is None or self._plan.bootstrap_record.configuration != planned_members:
             self._abandon_plan()
             try:
@@ -398,11 +402,13 @@ class ConversionBootstrap(Bootstrap):
             member
             for member in expected_members(etcd_members, self._report)
             if member.member_id not in reporting_ids
-            and normalize_address(member_address(member)) not in empty_node_addresses
+            and normalize_address(first_peer_address(member.peer_urls)) not in empty_node_addresses
         ]
         if not missing_members:
             return ""
-        names = ", ".join(f"{member.name or 'a member'} at {member_address(member)}" for member in missing_members)
+        names = ", ".join(
+            f"{member.name or 'a member'} at {first_peer_address(member.peer_urls)}" for member in missing_members
+        )
         return self._describe_member_wait(
             f"waiting for all members of etcd before converting its data; missing: {names}",
             "If a member is gone permanently, stop the nodes, start etcd on the other members, and run "
@@ -426,9 +432,18 @@ class ConversionBootstrap(Bootstrap):
         return reason_with_advice if now - self._member_wait_started_at >= LOST_MEMBER_ADVICE_DELAY_MS else reason
 
 
-def member_address(member: StoredMember) -> str:
-    """Return the Raft address of the node that replaces an etcd member; empty if it has no TCP peer URL."""
-    return first_peer_address(member.peer_urls)
+def list_member_urls(report: MemberDirReport) -> MemberUrls:
+    """Return the peer URLs of each member."""
+    return [member.peer_urls for member in report.members]
+
+
+def _list_rows_with_several_urls(report: MemberDirReport, participants: list[Participant]) -> list[EtcdMember]:
+    node_ids = {participant.report.member_id: participant.member.node_id for participant in participants}
+    return [
+        EtcdMember(member.member_id, node_ids[member.member_id], member.name, member.peer_urls, member.client_urls)
+        for member in report.members
+        if member.member_id in node_ids and len(member.peer_urls) > 1
+    ]
 
 
 def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:

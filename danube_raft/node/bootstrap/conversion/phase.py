@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config, is_address, is_loopback, is_same_address, split_address
-from danube_raft.config.peer_urls import has_peer_url
+from danube_raft.config.peer_urls import MemberUrls, first_peer_address, has_peer_url, list_dial_addresses
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir, lock_member_dir
 from danube_raft.node.boot import read_node_keys
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.etcd_detector import EtcdDetector
-from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, expected_members, member_address
+from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, expected_members, list_member_urls
 from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.key_delivery.listeners import is_etcd_running
@@ -51,7 +51,7 @@ class StartContext(NamedTuple):
 
     stop_descriptors: tuple[int, ...]
     provide_cluster_keys: Callable[
-        [Config, DataDir, tuple[int, ...]], AbstractContextManager[tuple[ClusterKey, ...] | None]
+        [Config, DataDir, tuple[int, ...], MemberUrls], AbstractContextManager[tuple[ClusterKey, ...] | None]
     ]
     show_wait_reason: Callable[[Callable[[], str]], None]
 
@@ -96,9 +96,11 @@ def _join_converted_cluster(
         config, data_dir=str(staging_dir.path), seed_nodes=(config.raft_address, *other_addresses), may_bootstrap=True
     )
     staging_dir.load_or_create_identity(secrets.randbelow)
-    with closing(EtcdDetector(other_addresses, partial(is_etcd_running, config))) as detector:
+    member_urls = list_member_urls(report)
+    dial_addresses = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
+    with closing(EtcdDetector(dial_addresses, partial(is_etcd_running, config))) as detector:
         context = context._replace(stop_descriptors=(*context.stop_descriptors, detector.descriptor))
-        with context.provide_cluster_keys(config, staging_dir, context.stop_descriptors) as keys:
+        with context.provide_cluster_keys(config, staging_dir, context.stop_descriptors, member_urls) as keys:
             if keys is not None and _bootstrap(config, data_dir, report, keys, context):
                 return True
         if detector.etcd_address:
@@ -118,7 +120,7 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
     addresses = []
     for member in expected_members(report.members, report):
         if member.member_id != report.member_id:
-            if not is_address(member_address(member)):
+            if not is_address(address := first_peer_address(member.peer_urls)):
                 raise ConfigInvalid(
                     f"member {member.label} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
                     "set a URL with its host and port with `etcdctl member update`"
@@ -129,7 +131,7 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
                     "The peer URLs of all members must have the same scheme: while etcd runs, change the URLs with "
                     "`etcdctl member update`, and restart that member with matching listen URLs"
                 )
-            addresses.append(member_address(member))
+            addresses.append(address)
     is_routable = is_address(config.raft_address) and not is_loopback(split_address("", config.raft_address)[0])
     if addresses and own_urls and not is_routable and not has_peer_url(own_urls, config.raft_address):
         raise ConfigInvalid(
@@ -163,7 +165,8 @@ def _bootstrap(
         lambda: time.time_ns() // 1_000_000,
     )
     context.show_wait_reason(lambda: handler.wait_reason)
-    with closing(handler), bootstrap_endpoints(config, read_node_keys(keys, staging_dir)) as endpoints:
+    node_keys = read_node_keys(keys, staging_dir)
+    with closing(handler), bootstrap_endpoints(config, node_keys, list_member_urls(report)) as endpoints:
         Loop(handler, endpoints, config, context.stop_descriptors).run()
     if handler.error is not None:
         raise handler.error
