@@ -33,6 +33,7 @@ from .options import (
 from .topology import list_initial_member_urls
 from .translation import build_config, name_flags_in_error
 from .usage import format_help, format_version
+from .values import parse_bool
 
 INVALID_CONFIGURATION, INVALID_FLAG = 1, 2
 UNSUPPORTED_SUBCOMMANDS = ("gateway", "grpc-proxy")
@@ -52,10 +53,10 @@ def main() -> None:
 
 def _run(arguments: Sequence[str]) -> int:
     options = EtcdOptions()
-    check_flags = [match for match in map(CHECK_FLAG_PATTERN.fullmatch, arguments) if match]
+    arguments, client_certificate = split_check_flag(arguments)
     try:
-        if check_flags:
-            return _check([each for each in arguments if not CHECK_FLAG_PATTERN.fullmatch(each)], check_flags[-1][1])
+        if client_certificate is not None:
+            return _check(arguments, client_certificate)
         options = read_options(arguments)
         if options["version"]:
             return _print_text(format_version())
@@ -82,7 +83,17 @@ def _run(arguments: Sequence[str]) -> int:
     return 0 if exit_code == RemovedFromCluster.exit_code and view.has_served else exit_code
 
 
-def _check(arguments: Sequence[str], client_certificate: str | None) -> int:
+def split_check_flag(arguments: Sequence[str]) -> tuple[list[str], str | None]:
+    """Return etcd's arguments, and the certificate of `--check`: empty if it names none, and None without a check."""
+    values = [match[1] or "" for match in map(CHECK_FLAG_PATTERN.fullmatch, arguments) if match]
+    etcd_arguments = [argument for argument in arguments if not CHECK_FLAG_PATTERN.fullmatch(argument)]
+    try:
+        return etcd_arguments, "" if values and parse_bool(values[-1]) else None
+    except ValueError:
+        return etcd_arguments, values[-1]
+
+
+def _check(arguments: Sequence[str], client_certificate: str) -> int:
     """Print the findings of `--check`, and return the exit code. Raises HelpRequested."""
     from danube_raft.node.swap_check import Findings
 
@@ -95,7 +106,7 @@ def _check(arguments: Sequence[str], client_certificate: str | None) -> int:
     else:
         target = _choose_log_target(options)
         is_stream = target in (*STDOUT_LOG_TARGETS, *STDERR_LOG_TARGETS)
-        findings = check_options(options, client_certificate or "", "" if is_stream else target)
+        findings = check_options(options, client_certificate, "" if is_stream else target)
     _print_text(format_findings(findings))
     return INVALID_CONFIGURATION if findings.obstacles else 0
 

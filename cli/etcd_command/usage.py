@@ -25,6 +25,7 @@ Usage:
   danube-raft-etcd --check[=CLIENT_CERT] [flags]
     Report whether a node would start in etcd's place, and change nothing. etcd may be running.
     CLIENT_CERT is a PEM file with the certificate of a client. Exits with 1 if there are obstacles.
+    As for any boolean flag, --check=true means --check, and --check=false starts the node.
 
 Each flag of etcd can also be specified in an environment variable, such as ETCD_DATA_DIR for --data-dir.
 DANUBE_RAFT_* variables specify the node's own settings, and override the flags."""

@@ -13,7 +13,7 @@ from danube_raft.grpc.limits import MAX_CONCURRENT_CALLS
 from danube_raft.node.start import _log_open_ports
 from danube_raft_cli.etcd_command import topology
 from danube_raft_cli.etcd_command.flags import FLAGS, MAX_CONCURRENT_STREAMS, Treatment
-from danube_raft_cli.etcd_command.main import read_options
+from danube_raft_cli.etcd_command.main import read_options, split_check_flag
 from danube_raft_cli.etcd_command.translation import build_config, name_flags_in_error
 
 THREE_MEMBERS = "a=http://127.0.0.1:1,b=http://127.0.0.2:1,c=http://127.0.0.3:1"
@@ -437,3 +437,19 @@ def test_yaml_error_does_not_quote_the_file(tmp_path, line, cause):
 )
 def test_peer_wildcard_covers_ipv6_unless_another_url_needs_the_port(urls, addresses):
     assert build_config(read_options(["--name=a", "--listen-peer-urls", urls])).raft_listen == addresses
+
+
+@pytest.mark.parametrize(
+    ("flags", "certificate"),
+    [
+        ("", None),
+        ("--check", ""),
+        ("--check=true", ""),
+        ("-check=1", ""),
+        ("--check --check=false", None),
+        ("--check=client.pem", "client.pem"),
+        ("--check=./true", "./true"),
+    ],
+)
+def test_check_flag_takes_a_boolean_or_a_certificate(flags, certificate):
+    assert split_check_flag(["--name=a", *flags.split()]) == (["--name=a"], certificate)
