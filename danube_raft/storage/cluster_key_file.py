@@ -37,6 +37,4 @@ def read_delivered_keys(directory: Path) -> tuple[ClusterKey, ...]:
 def save_delivered_keys(directory: Path, keys: tuple[ClusterKey, ...]) -> None:
     """Write the cluster keys, readable only by the owner. Durable on return. Raises DiskFailed."""
     with convert_os_errors(directory / FILE_NAME, "write"):
-        # A leftover temporary file would keep its mode.
-        (directory / f"{FILE_NAME}.tmp").unlink(missing_ok=True)
         DISK.write_atomically(directory / FILE_NAME, (0, encode_key_file(keys).encode()))

@@ -165,7 +165,7 @@ class ConvertedDir(DataDir):
         with self._convert_errors("create or open it"):
             DISK.make_directory(self.path)
             is_lock_file_new = not exists(self.path / "lock")
-            descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = self._create_lock_file()
         with self._locked(descriptor, wait_ms):
             self._has_created_lock_file = is_lock_file_new or self.is_new()
             self._write_lock_holder(0)
@@ -210,6 +210,7 @@ class ConvertedDir(DataDir):
                     self.staging_dir.path,
                     self.store.path,
                 )
+            self._check_lock_is_no_link()
             for path in filter(exists, (*directories, self.path / "lock")):
                 if is_directory(path) != (path in directories):
                     code = errno.EISDIR if is_directory(path) else errno.ENOTDIR

@@ -473,4 +473,13 @@ class DataDir(LockedDir):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:
             make_private(self.path / name)
-        return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        return self._create_lock_file()
+
+    def _create_lock_file(self) -> int:
+        self._check_lock_is_no_link()
+        return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+
+    def _check_lock_is_no_link(self) -> None:
+        """The holder overwrites the file. It cannot replace a link, because another node may have locked the target."""
+        if (self.path / "lock").is_symlink():
+            raise ConfigInvalid(f"cannot lock {self.path}: {self.path / 'lock'} is a symbolic link; remove the link")

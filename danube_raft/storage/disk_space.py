@@ -14,7 +14,7 @@ from pathlib import Path
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage import set_aside
-from danube_raft.storage.files import exists
+from danube_raft.storage.files import exists, open_own_file
 
 LOG_HEADROOM_BYTES = 16 << 20
 """The free space that RocksDB needs to flush its write buffer and to rewrite a file."""
@@ -58,7 +58,7 @@ class Ballast:
                 return
             current_bytes = self._path.stat().st_size if exists(self._path) else 0
             if current_bytes < self._size_bytes and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes:
-                descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+                descriptor = open_own_file(self._path)
                 try:
                     os.posix_fallocate(descriptor, 0, self._size_bytes)
                 finally:

@@ -88,11 +88,31 @@ def convert_os_errors(path: Path | ReadableFile, operation: str) -> Iterator[Non
         raise disk_error(error, f"cannot {operation} {path}: {describe_os_error(error)}") from None
 
 
+def open_own_file(path: Path) -> int:
+    """Open a file for reading and writing, and create it if necessary. Raises OSError.
+
+    After `chmod -R 777`, any user may have put a link or a file at a name that the node is going to use. An existing
+    file is therefore reused only if it is a private file of this user with no other name, and is otherwise replaced.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        if _is_own_file(path.lstat()):
+            descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+            if _is_own_file(os.fstat(descriptor)):
+                return descriptor
+            os.close(descriptor)
+        path.unlink()
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+
+
+def _is_own_file(status: os.stat_result) -> bool:
+    return (status.st_mode & ~0o700, status.st_uid, status.st_nlink) == (stat.S_IFREG, os.geteuid(), 1)
+
+
 class WritableFile:
     """A file that is open for writing."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
+        self._descriptor = open_own_file(path) if create else os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self.size = os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def write(self, data: bytes, offset: int) -> None:
@@ -121,7 +141,7 @@ class FileSystem:
     """The file system of this machine."""
 
     def open(self, path: Path, *, create: bool = False) -> WritableFile:
-        """Open a file for writing. With `create`, it need not exist."""
+        """Open a file for writing. With `create`, it need not exist, and is opened like `open_own_file`."""
         return WritableFile(path, create=create)
 
     def source(self, path: Path) -> ReadableFile:
@@ -171,8 +191,15 @@ def move_aside(path: Path, stem: str = "") -> None:
         DISK.rename(path, next(new_path for new_path in paths if not os.path.lexists(new_path)))
 
 
+def remove_link(path: Path) -> None:
+    """Delete `path` if it is a symbolic link, so that a temporary directory of that name does not lead elsewhere."""
+    if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
+        path.unlink()
+
+
 def remove_tree(path: Path) -> None:
-    """Delete a directory durably, if it exists and is not a link."""
+    """Delete a directory durably, if it exists. Of a link, only the link is deleted."""
+    remove_link(path)
     if file_type(path, follow_symlinks=False) == stat.S_IFDIR:
         shutil.rmtree(path)
         sync_directory(path.parent)

@@ -57,6 +57,5 @@ def _restrict_file(path: Path, real_path: Path) -> None:
         try:
             os.fchmod(file.fileno(), 0o600)
         except PermissionError:
-            # Only the owner can change the mode, so a copy replaces the file. A leftover would keep its mode.
-            path.with_name(f"{path.name}.tmp").unlink(missing_ok=True)
+            # Only the owner can change the mode, so a copy replaces the file.
             DISK.write_atomically(path, (0, file.read()))

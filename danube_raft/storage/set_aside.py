@@ -12,7 +12,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from danube_raft.storage.files import DISK, convert_os_errors, file_type, sync_directory
+from danube_raft.storage.files import DISK, convert_os_errors, file_type, remove_link, sync_directory
 
 DIR_NAME = "set-aside"
 TEMP_DIR_NAME = "set-aside.tmp"
@@ -25,6 +25,7 @@ def set_aside(data_dir: Path, names: Iterable[str]) -> None:
     """
     temp_dir = data_dir / TEMP_DIR_NAME
     with convert_os_errors(data_dir / DIR_NAME, "move unusable files to"):
+        remove_link(temp_dir)
         temp_dir.mkdir(mode=0o700, exist_ok=True)
         for name in names:
             source, target = data_dir / name, temp_dir / name

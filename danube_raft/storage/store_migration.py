@@ -42,6 +42,7 @@ from danube_raft.storage.files import (
     file_type,
     is_directory,
     move_aside,
+    remove_link,
     remove_tree,
     sync_directory,
 )
@@ -184,6 +185,7 @@ def _retire_store(path: Path, temp_name: str) -> None:
 
 def _collect_store(path: Path, name: str) -> None:
     if names := STORE_FILES.intersection(DISK.list_names(path)):
+        remove_link(path / name)
         DISK.make_directory(path / name)
         _move_files(path, names, path / name)
 

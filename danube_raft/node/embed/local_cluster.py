@@ -71,7 +71,9 @@ def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | Non
     try:
         directory.mkdir(parents=True, exist_ok=True)
         temporary_path = path.with_suffix(".tmp")
-        temporary_path.write_text(json.dumps(plan._asdict()) + "\n")
+        temporary_path.unlink(missing_ok=True)
+        with temporary_path.open("x") as file:
+            file.write(json.dumps(plan._asdict()) + "\n")
         temporary_path.replace(path)
     except OSError as error:
         raise errors.ConfigInvalid(f"--data-dir {directory}: {error.strerror or error}") from None

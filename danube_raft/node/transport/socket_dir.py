@@ -17,7 +17,7 @@ from pathlib import Path
 
 from danube_raft.config.addresses import LOCAL_SOCKET_NAME
 from danube_raft.errors import ConfigInvalid
-from danube_raft.storage.files import convert_os_errors, disk_error
+from danube_raft.storage.files import convert_os_errors, disk_error, open_own_file
 
 
 def clear_run_dir(run_dir: Path) -> None:
@@ -54,8 +54,8 @@ def redirect_local_socket(run_dir: Path, socket_dir: str) -> None:
     Raises DiskFailed.
     """
     path = run_dir / LOCAL_SOCKET_NAME
-    with convert_os_errors(path, "write"):
-        path.write_bytes(os.fsencode(Path(socket_dir, LOCAL_SOCKET_NAME)))
+    with convert_os_errors(path, "write"), os.fdopen(open_own_file(path), "wb") as file:
+        file.write(os.fsencode(Path(socket_dir, LOCAL_SOCKET_NAME)))
 
 
 def _supports_sockets(directory: Path) -> bool:
@@ -68,7 +68,8 @@ def _supports_sockets(directory: Path) -> bool:
         with contextlib.suppress(OSError):
             # The failed bind may have left a file of another type.
             probe_path.unlink(missing_ok=True)
-            probe_path.write_bytes(b"a file")
+            with probe_path.open("xb") as file:
+                file.write(b"a file")
             return False
     finally:
         with contextlib.suppress(OSError):
