@@ -86,12 +86,6 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
 
 def read_newest_configuration(data_dir: DataDir) -> Configuration:
     """Return the newest configuration in the intact part of the log, else the bootstrap one, else an empty one."""
-    configuration = read_logged_configuration(data_dir)
-    return configuration if configuration.members else read_bootstrap_configuration(data_dir)
-
-
-def read_logged_configuration(data_dir: DataDir) -> Configuration:
-    """Return the newest configuration in the intact part of the log, else an empty one."""
     if is_directory(data_dir.log_path):
         # Imported lazily because RocksDB takes 20 MiB of memory and the supervisor rarely needs it.
         from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415
@@ -100,8 +94,9 @@ def read_logged_configuration(data_dir: DataDir) -> Configuration:
             log_state, _ = inspected_log.open_intact_prefix()
             if log_state.configurations:
                 _, payload = log_state.configurations[-1]
-                return unpack_configuration(payload)
-    return Configuration()
+                if (configuration := unpack_configuration(payload)).members:
+                    return configuration
+    return read_bootstrap_configuration(data_dir)
 
 
 def read_bootstrap_configuration(data_dir: DataDir) -> Configuration:

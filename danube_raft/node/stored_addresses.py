@@ -7,17 +7,18 @@ lock and changes nothing, so it also works while etcd or a node runs on the dire
 from __future__ import annotations
 
 import os
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from danube_raft.config.peer_urls import first_peer_address, has_peer_url
-from danube_raft.errors import DiskFailed, Fatal
-from danube_raft.node.rejoin import read_bootstrap_configuration, read_logged_configuration
+from danube_raft.errors import Corrupt, DiskFailed, Fatal
+from danube_raft.node.rejoin import read_bootstrap_configuration
 from danube_raft.node.system.child_process import fork_child
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.data_dir import DataDir, locate_store
-from danube_raft.storage.files import convert_os_errors
-from danube_raft.wire.entry import Configuration, Member, pack_configuration, unpack_configuration
+from danube_raft.storage.files import convert_os_errors, is_directory
+from danube_raft.wire.entry import Configuration, Member, unpack_configuration
 
 
 class StoredAddresses(NamedTuple):
@@ -79,14 +80,24 @@ def _read_configuration_in_child(store: DataDir) -> Configuration:
         output = reader.read()
     if os.waitpid(pid, 0)[1]:
         raise DiskFailed(output.decode(errors="replace") or f"the process that read {store.log_path} has failed")
-    return unpack_configuration(output)
+    return unpack_configuration(output) if output else Configuration()
 
 
 def _write_configuration(store: DataDir, output: IO[bytes]) -> int:
     """Write the packed configuration, or else the error message. Returns the exit code."""
     try:
-        output.write(pack_configuration(read_logged_configuration(store)))
+        output.write(_peek_configuration(store))
     except Fatal as error:
         output.write(error.message.encode(errors="replace"))
         return 1
     return 0
+
+
+def _peek_configuration(store: DataDir) -> bytes:
+    """The node checks its log when it starts, and repairs or rejects a corrupt one."""
+    from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415 -- only the child needs RocksDB
+
+    if is_directory(store.log_path):
+        with closing(InspectedLog(store.log_path)) as log, suppress(Corrupt):
+            return log.peek_configuration()
+    return b""

@@ -39,6 +39,8 @@ def newer_format_error(subject: str, version: int, max_version: int) -> NewerFor
 
 _HEADER_STRUCT = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
 _CRC_STRUCT = struct.Struct(">I")
+KIND_SLICE = slice(9, 10)
+"""Where an encoded entry has its kind."""
 MIN_ENCODED_BYTES = _HEADER_STRUCT.size + _CRC_STRUCT.size
 """Size of an entry without payload: the overhead of the format."""
 

@@ -35,7 +35,7 @@ from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format_error
 from danube_raft.storage.recovery import LogBase, LogPosition, LogSummary, is_hard_state_older, scan_log
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire import local
-from danube_raft.wire.entry import Entry, HardState, entry_bytes
+from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, HardState, entry_bytes
 from danube_raft.wire.term_starts import MAX_TERM_STARTS, TermStart, pack_term_starts, unpack_term_starts
 
 FORMAT = 2
@@ -114,6 +114,23 @@ class LogStore:
             raise
         self._purged_position, self._last_position, self._hard_state = summary.purged, summary.last, summary.hard_state
         return summary, corruption
+
+    def peek_configuration(self) -> bytes:
+        """Open the log and return the payload of its newest configuration; empty if there is none. Then call `close`.
+
+        This is several times as fast as `open`, because it checks no other entry.
+        """
+        kind = bytes((KIND_CONFIGURATION,))
+        with self._convert_errors("read the log"):
+            self.database.open()
+            purged = self._read_meta(_PURGED_KEY, LogPosition) or LogPosition()
+            payload = (self._read_meta(_LOG_BASE_KEY, LogBase) or LogBase()).configuration
+            with closing(self.database.scan(_entry_key(purged.index + 1))) as records:
+                for key, data in records:
+                    if data[entry_format.KIND_SLICE] == kind:
+                        with suppress(Corrupt):
+                            payload = entry_format.decode(int.from_bytes(key), data)[0].payload
+            return payload
 
     def repair(self, durable_mark_hard_state: HardState) -> LogSummary:
         """Open the log, truncate it at the first corruption, and save its hard state or the mark's if that is newer.

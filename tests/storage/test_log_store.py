@@ -615,3 +615,21 @@ def test_acknowledged_writes_survive_sigkill(path):
         assert summary.hard_state == HARD_STATE
         # Three writes form one batch, so a group is never partially present.
         assert summary.last.index % 3 == 0
+
+
+def test_peek_finds_the_newest_configuration_in_the_log_or_its_base(store):
+    def peek():
+        store.close()
+        payload = store.peek_configuration()
+        store.close()
+        store.open()
+        return payload
+
+    assert peek() == b""
+    log = (entry(1, 1, b"old", KIND_CONFIGURATION), entry(2), entry(3, 1, b"new", KIND_CONFIGURATION), entry(4))
+    store.write([Write(1, 0, log, HARD_STATE)])
+    assert peek() == b"new"
+    store.write([Write(2, 3, (), None)])
+    assert peek() == b"old"
+    store.purge(2, LOG_BASE)
+    assert peek() == LOG_BASE.configuration
