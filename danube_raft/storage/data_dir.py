@@ -31,6 +31,7 @@ from __future__ import annotations
 import base64
 import os
 import shlex
+import stat
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -41,7 +42,7 @@ from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
 from danube_raft.storage.etcd_fence import DATABASE as ETCD_DATABASE
-from danube_raft.storage.files import DISK, convert_os_errors, exists, is_directory, make_private
+from danube_raft.storage.files import DISK, convert_os_errors, exists, file_type, is_directory, make_private
 from danube_raft.storage.locked_dir import LockedDir
 from danube_raft.storage.ownership import is_system_or_home_dir
 from danube_raft.storage.set_aside import DIR_NAME as SET_ASIDE
@@ -481,5 +482,5 @@ class DataDir(LockedDir):
 
     def _check_lock_is_no_link(self) -> None:
         """The holder overwrites the file. It cannot replace a link, because another node may have locked the target."""
-        if (self.path / "lock").is_symlink():
+        if file_type(self.path / "lock", follow_symlinks=False) == stat.S_IFLNK:
             raise ConfigInvalid(f"cannot lock {self.path}: {self.path / 'lock'} is a symbolic link; remove the link")
