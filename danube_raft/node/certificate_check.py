@@ -50,15 +50,15 @@ class CertificateObstacle(NamedTuple):
 
 
 def find_certificate_obstacles(
-    config: Config, client_cert_file: str = "", client_key_file: str = "", *, has_peers: bool = True
+    config: Config, client_cert_file: str = "", *, has_peers: bool = True
 ) -> list[CertificateObstacle]:
-    """Check the node's certificates, and a certificate of an etcd client, whose key is optional. Only reads files.
+    """Check the node's certificates, and that of an etcd client, without its key. Only reads files.
 
     `config.raft_address` must be the address that the other members dial. Without `has_peers`, no obstacle of a peer
     certificate is certain, because a single member makes no handshake.
     """
     obstacles: list[CertificateObstacle] = []
-    for check in (_check_peer_certificates(config, has_peers), _check_port(config, client_cert_file, client_key_file)):
+    for check in (_check_peer_certificates(config, has_peers), _check_port(config, client_cert_file)):
         try:
             obstacles.extend(check)
         except ConfigInvalid as error:
@@ -124,7 +124,7 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         yield CertificateObstacle(f", {rejection}", is_certain=False)
 
 
-def _check_port(config: Config, client_cert_file: str, client_key_file: str) -> Iterator[CertificateObstacle]:
+def _check_port(config: Config, client_cert_file: str) -> Iterator[CertificateObstacle]:
     if not (config.etcd_listen and config.has_etcd_certificate):
         return
     server = server_context(config)
@@ -151,31 +151,24 @@ def _check_port(config: Config, client_cert_file: str, client_key_file: str) -> 
             yield CertificateObstacle(message, is_certain)
             if is_certain:
                 return
-    if client_cert_file and (cause := _describe_client_fault(config, client_cert_file, client_key_file)):
+    if client_cert_file and (cause := _describe_client_fault(config, client_cert_file)):
         yield CertificateObstacle(f"the etcd port rejects the client certificate {client_cert_file!r}: {cause}")
 
 
-def _describe_client_fault(config: Config, certificate_file: str, key_file: str) -> str:
+def _describe_client_fault(config: Config, certificate_file: str) -> str:
     if not (chain := x509.split_pem(Path(certificate_file).read_bytes())):
         return "the file holds no certificate in PEM format"
     if not config.etcd_client_ca_file:
         return ""
-    client, server = create_lenient_client(), server_context(config)
+    server = server_context(config)
     try:
-        if key_file:
-            client.load_cert_chain(certificate_file, key_file, password="")
-        else:
-            # `present_chain` uses TLS 1.2, for which the settings may leave no suite.
-            server.set_ciphers("ECDHE")
-    except (OSError, ValueError) as error:
-        return describe_load_error(error)
-    try:
-        session: Any = _shake_hands(client, server)[1] if key_file else present_chain(server, chain)
+        # `present_chain` uses TLS 1.2, for which the settings may leave no suite.
+        server.set_ciphers("ECDHE")
+        session: Any = present_chain(server, chain)
     except ssl.SSLCertVerificationError as error:
         return error.verify_message
     except ssl.SSLError as error:
-        hint = "" if key_file else ". Without the client's key, the check needs TLS 1.2, so pass that key too"
-        return _describe_handshake_error(error) + hint
+        return _describe_handshake_error(error)
     links = [link.get_info() for link in session._sslobj.get_unverified_chain()]  # noqa: SLF001 -- public since 3.13
     return describe_client_rejection(config, links, read_revoked_client_serials(config))
 

@@ -120,14 +120,13 @@ async def test_check_predicts_the_handshakes(tmp_path, port_settings, monkeypatc
     assert bool(connect_peers(config, monkeypatch)) == bool(kind.cause)
 
     config = Config(**port_settings, etcd_client_ca_file=files[2], tls_max_version=version)
-    assert_cause(certain_messages(config, *files[:2]), kind.cause)
     assert_cause(certain_messages(config, files[0]), kind.cause)
     assert await is_admitted_by_port(Certificates(config), files) == (not kind.cause)
     assert_cause(caplog.text, kind.cause)
     assert ("subject 'CN=" in caplog.text) == bool(kind.cause)
 
     if not kind.cause:
-        assert not certain_messages(replace(config, etcd_cert_file=files[0], etcd_key_file=files[1]), *files[:2])
+        assert not certain_messages(replace(config, etcd_cert_file=files[0], etcd_key_file=files[1]), files[0])
 
 
 @pytest.mark.nightly
@@ -201,14 +200,15 @@ def test_client_certificate_is_checked_against_the_port_policy(ca, port_settings
     assert not find_certificate_obstacles(config, client)
     assert "is revoked" in certain_messages(replace(config, etcd_client_crl_file=ca.revoke("client")), client)
     assert "none of etcd_allowed_hostnames" in certain_messages(replace(config, etcd_allowed_hostnames="a"), client)
-    assert "the key does not match" in certain_messages(config, client, config.etcd_key_file)
+    mismatched = replace(config, etcd_cert_file=client)
+    assert "the key does not match" in certain_messages(mismatched)
     assert "holds no certificate" in certain_messages(config, __file__)
     assert "cannot read" in certain_messages(config, client + ".missing")
 
 
 def test_version_1_certificate_serves_a_client_but_names_no_peer(tmp_path, port_settings):
     files = create_kind(tmp_path / "files", Kind(leaf=dict.fromkeys(LEAF)))
-    assert not find_certificate_obstacles(Config(**port_settings, etcd_client_ca_file=files[2]), *files[:2])
+    assert not find_certificate_obstacles(Config(**port_settings, etcd_client_ca_file=files[2]), files[0])
     assert "with that host in its subjectAltName" in certain_messages(peer_config(files))
 
 

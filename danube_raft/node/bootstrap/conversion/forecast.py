@@ -26,7 +26,7 @@ from danube_raft.node.bootstrap.conversion.handler import check_member_count, ex
 from danube_raft.node.bootstrap.conversion.phase import create_offer
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
 from danube_raft.node.system.host import read_memory_limit
-from danube_raft.node.system.memory import MemoryLimit, read_counters
+from danube_raft.node.system.memory import MemoryLimit, read_process_memory_bytes
 from danube_raft.storage.files import convert_os_errors
 
 MAX_READINGS = 3
@@ -134,7 +134,7 @@ def _cap_memory() -> Iterator[int]:
         yield 0
         return
     cap_bytes = max(limit.free_bytes, 0) // 2
-    total_bytes = 1_024 * read_counters(Path("/proc/self/status")).get("VmData", 0) + cap_bytes
+    total_bytes = read_process_memory_bytes("VmData") + cap_bytes
     if soft_limit == resource.RLIM_INFINITY or total_bytes < soft_limit:
         resource.setrlimit(resource.RLIMIT_DATA, (total_bytes, hard_limit))
     try:
