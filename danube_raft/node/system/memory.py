@@ -120,6 +120,8 @@ class SystemMemory:
     def __init__(self, proc_dir: Path = Path("/proc"), pid: int = 0) -> None:
         self._proc_dir, self._pid = proc_dir, pid
         self._cgroups = list(_find_cgroups(proc_dir, pid))
+        cgroup_files = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
+        self._oom_counter_files = [*cgroup_files, proc_dir / "vmstat"]
 
     @property
     def has_cgroup(self) -> bool:
@@ -157,6 +159,5 @@ class SystemMemory:
 
     def count_oom_kills(self) -> int:
         """Return the number of processes that the OOM killer has killed in the nearest cgroup, or else on the host."""
-        paths = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
-        counts = (read_counters(path).get("oom_kill") for path in (*paths, self._proc_dir / "vmstat"))
+        counts = (read_counters(path).get("oom_kill") for path in self._oom_counter_files)
         return next((count for count in counts if count is not None), 0)
