@@ -10,8 +10,8 @@ import threading
 from pathlib import Path
 
 import pytest
-from optional_tools import require_tool
-from playwright.sync_api import expect, sync_playwright
+from browser import launch_browser
+from playwright.sync_api import expect
 from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
@@ -71,11 +71,7 @@ def store(web_ui):
 
 @pytest.fixture(scope="module")
 def browser():
-    expect.set_options(timeout=30_000)
-    with (
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--disable-gpu"]) as browser,
-    ):
+    with launch_browser() as browser:
         yield browser
 
 
@@ -91,6 +87,14 @@ def shared_context(browser):
 @pytest.fixture
 def page(shared_context, web_ui):
     yield from open_page(shared_context, web_ui)
+
+
+@pytest.fixture(scope="module")
+def script_page(shared_context, web_ui):
+    """A tab for the tests that only call the UI's modules."""
+    (page, *_) = shared_context.pages
+    page.goto(f"{web_ui[1]}layout.js")
+    return page
 
 
 @pytest.fixture
@@ -209,20 +213,20 @@ def test_saving_changes_only_the_edited_bytes(page, store):
         assert store.get(f"/exact/{number}").raw.decode() == expected
 
 
-def test_json_uses_compact_layout_only_if_it_exceeds_max_line_count(page):
+def test_json_uses_compact_layout_only_if_it_exceeds_max_line_count(script_page):
     value = {"empty": [], "point": {"x": [1, 2]}, "numbers": list(range(100)), "last": "a, [b"}
     formats = """async text => {
       const {formatJson} = await import("./layout.js");
       return [formatJson(text, 200), formatJson(text, 50)];
     }"""
-    expanded, dense = page.evaluate(formats, json.dumps(value))
+    expanded, dense = script_page.evaluate(formats, json.dumps(value))
     assert expanded == json.dumps(value, indent=2)
     assert json.loads(dense) == value
     assert '\n  "point": {"x": [1, 2]},\n  "numbers": [\n    0, 1, 2,' in dense
     assert max(map(len, dense.split("\n"))) <= 101
 
 
-def test_random_edits_of_irregular_json_keep_all_whitespace(page):
+def test_random_edits_of_irregular_json_keep_all_whitespace(script_page):
     rng, cases = random.Random(1), []
     for _ in range(300):
         old = [rng.choice(["1", "1.0", '"a, b"', "[ ]", '{"a" :1}']) for _ in range(rng.randint(1, 12))]
@@ -238,7 +242,7 @@ def test_random_edits_of_irregular_json_keep_all_whitespace(page):
       const {formatJson, mergeJson} = await import("./layout.js");
       return cases.map(([stored, wanted]) => mergeJson(stored, formatJson(wanted)));
     }"""
-    assert page.evaluate(merge, cases) == [expected for _, expected in cases]
+    assert script_page.evaluate(merge, cases) == [expected for _, expected in cases]
 
 
 def test_binary_value_shows_hex_view_and_strings(page, store):
@@ -277,8 +281,7 @@ def test_deleted_key_is_restored_unless_recreated(page, store):
 
 
 def test_key_list_keeps_scroll_position_and_search_can_be_stopped(page, store, monkeypatch):
-    for number in range(150):
-        store.put(f"/many/key-{number:03}", b"1")
+    store.put_many({f"/many/key-{number:03}": b"1" for number in range(150)})
     visit(page, "/many/")
     click(page, "More")
     page.get_by_role("link", name="key-120").click()
@@ -528,7 +531,7 @@ def test_yaml_is_highlighted_and_saved_unchanged(page, store):
     assert store.get("/deploy/gateway").raw.decode() == stored.replace("3", "5")
 
 
-def test_yaml_tokens_add_up_to_random_and_repetitive_text(page):
+def test_yaml_tokens_add_up_to_random_and_repetitive_text(script_page):
     rng, fragments = random.Random(1), [*"-?:,[]{}#&*!|>'\"\\ \t\n\n1a.e😀\u2028", ": ", "- ", "---", "''"]
     texts = ["".join(rng.choices(fragments, k=rng.randint(0, 40))) for _ in range(2_000)]
     # Scanning one of these lines in quadratic time would exceed the timeout of the test.
@@ -545,10 +548,10 @@ def test_yaml_tokens_add_up_to_random_and_repetitive_text(page):
         });
       });
     }"""
-    assert page.evaluate(changed_texts, [texts, long_lines]) == []
+    assert script_page.evaluate(changed_texts, [texts, long_lines]) == []
     detect = "async cases => { const {isYaml} = await import('./yaml.js'); return cases.map(c => isYaml(...c)); }"
     cases = [["a: 1", "/a.yml"], ["---\na", ""], ["a:\n  - 1", ""], ["Error: no\nsuch file", ""], ["a=1\nb=2", ""]]
-    assert page.evaluate(detect, cases) == [True, True, True, False, False]
+    assert script_page.evaluate(detect, cases) == [True, True, True, False, False]
 
 
 def test_links_are_readable_and_old_links_redirect(page, store):
