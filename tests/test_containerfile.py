@@ -4,7 +4,7 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 
 - `python` and `pip` come from the test environment instead of the base image.
 - `pip` installs only this package. Build tools and dependencies are the installed ones, so nothing is downloaded.
-- `compileall` does nothing, because the node needs only some of the modules.
+- `compileall` does nothing. The modules get the bytecode of the checkout.
 - etcd's image holds only two placeholders for its tools.
 - `chown` does nothing, and the node runs as the user who runs the tests.
 - 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 import pytest
 import yaml
+from bytecode import copy_bytecode
 from real_cluster import ClusterNode, Guard
 from real_node import WAIT_S, until
 
@@ -204,6 +205,7 @@ class Container(ClusterNode):
 def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
     image = Image(tmp_path)
     packages = next(image.root.glob("opt/danube-raft/lib/python*/site-packages"))
+    copy_bytecode(packages)
     (packages / "what_it_depends_on.pth").write_text(sysconfig.get_path("purelib"))
     version = run_for_stdout(sys.executable, ROOT / "setup.py", "--version").split()[-1]
     assert run_for_stdout("danube-raft", "--version", **image.environment) == f"danube-raft {version}\n"

@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from bytecode import copy_bytecode
 from packaging.version import Version
 from ports import free_ports
 from real_cluster import Guard
@@ -94,6 +95,7 @@ def installed(checkout, wheels):
     target = checkout.parent / "installed"
     options = (*OFFLINE_OPTIONS, "--no-compile", "--target", target)
     run(*PIP, "install", *options, f"git+file://{checkout}", cwd=checkout.parent)
+    copy_bytecode(target)
     return target
 
 
