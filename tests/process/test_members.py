@@ -70,7 +70,8 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path):
             node_1.arguments = seeds
             node_1.start()
 
-            history = History("members", cluster.endpoints, permanent_endpoints=[node_1.endpoint], pause_s=TEST_PAUSE_S)
+            pauses = {"pause_s": TEST_PAUSE_S, "short_timeout_pause_s": TEST_PAUSE_S}
+            history = History("members", cluster.endpoints, permanent_endpoints=[node_1.endpoint], **pauses)
             try:
                 history.start()
                 result = node_2.run(*shlex.split(command)[1:])

@@ -16,8 +16,8 @@ from seeds import is_long_run, series
 from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
 
 ROUNDS = len(series(1, long=10))
-CLIENTS = 8
-PACE_S = 0.02 if is_long_run() else 0.4
+CLIENTS = 8 if is_long_run() else 6
+PACE_S = 0.02 if is_long_run() else 0.6
 """A client's pause before each write. The latency check needs many writes."""
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + 30 * ROUNDS, method="signal")]

@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -35,15 +34,9 @@ def store(node):
             store.delete_prefix(prefix)
 
 
-def put_all(store, keys, value):
-    """Write from many threads, so that the writes share batches and fsyncs."""
-    with ThreadPoolExecutor(32) as pool:
-        list(pool.map(lambda key: store.put(key, value), keys))
-
-
 def test_prefix_read_returns_every_match(store):
     keys = [f"/many/{n:05}" for n in range(6_000)]
-    put_all(store, keys, 1)
+    store.put_many(dict.fromkeys(keys, 1))
     records = store.get("/many/", MetaOptions.WITH_PREFIX)
     assert [record.key for record in records] == keys, "more than a page"
     assert store.count("/many/") == len(keys)
@@ -79,7 +72,7 @@ def test_broker_load_reports_are_posted_and_read_in_bulk(store):
 
 
 def test_large_delete_reaches_watch_as_one_revision(store):
-    put_all(store, [f"/many/{n:05}" for n in range(3_000)], "x" * 300)
+    store.put_many({f"/many/{n:05}": "x" * 300 for n in range(3_000)})
     with store.watch("/many/", prev=True) as watch:
         assert store.delete_prefix("/many/") == 3_000
         changes = watch.changes(timeout_ms=10_000)
