@@ -4,20 +4,18 @@ Few signals arrive during a system call, so each test repeats its operation unde
 """
 
 import operator
-import os
 import signal
 import statistics
-import subprocess
 import sys
 import time
 from contextlib import contextmanager
 from functools import wraps
-from pathlib import Path
 
 import pytest
 import zmq
 from interrupts import Alarm, assert_no_leaks
 from ports import free_ports
+from warm_cli import run_warm
 
 from danube_raft.client.core import link
 from danube_raft.client.core.keyring import Keyring
@@ -35,8 +33,8 @@ def run_in_subprocess(test):
     @wraps(test)
     def run(**arguments):
         code = f"import runpy; runpy.run_path({__file__!r})[{test.__name__!r}].__wrapped__(**{arguments!r})"
-        environment = os.environ | {"PYTHONPATH": str(Path(__file__).parent / "support")}
-        subprocess.run([sys.executable, "-c", code], env=environment, timeout=TIMEOUT_S, check=True)
+        result = run_warm([sys.executable, "-c", f"import sys; sys.path[:] = {sys.path!r}; {code}"], timeout=TIMEOUT_S)
+        assert result.returncode == 0, result.stderr
 
     return run
 

@@ -27,6 +27,7 @@ import sys
 import textwrap
 import urllib.request
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -88,11 +89,13 @@ def code_blocks(path):
 class Shell:
     """Runs blocks in a directory, after replacing the documented hosts and paths with those of the test.
 
-    With `warm_cli`, the shell blocks in the foreground find it as `danube-raft`.
+    With `warm_cli`, the shell blocks in the foreground find it as `danube-raft`. With `forks_python`, a Python program
+    is a `WarmProcess`, in which a missing import of a submodule goes unnoticed.
     """
 
-    def __init__(self, directory, replacements, environment, warm_cli=None):
+    def __init__(self, directory, replacements, environment, warm_cli=None, forks_python=False):
         self.directory = directory
+        self._run = run_warm if forks_python else partial(subprocess.run, capture_output=True, text=True)
         self._preamble = f"PATH={shlex.quote(str(warm_cli.path.parent))}:$PATH\n" if warm_cli else ""
         self._replacements = {
             **replacements,
@@ -111,15 +114,7 @@ class Shell:
 
     def run(self, location, *command):
         """Run a command that must succeed, and return its standard output."""
-        completed = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=BLOCK_TIMEOUT_S,
-            cwd=self.directory,
-            env=self.environment,
-            check=False,
-        )
+        completed = self._run(command, timeout=BLOCK_TIMEOUT_S, cwd=self.directory, env=self.environment)
         assert completed.returncode == 0, (
             f"{location}: exit code {completed.returncode}\n{completed.stdout}{completed.stderr}"
         )

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple, Self
 from real_cluster import ClusterNode, RealCluster
 from real_node import START_S
 from release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
+from warm_cli import WarmProcess
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
@@ -69,11 +70,11 @@ class ClientsProcess:
     """The clients of one version, in a child process."""
 
     def __init__(self, prefix: str, endpoints: list[str], variables: dict[str, str]) -> None:
-        self._process = subprocess.Popen(
-            [sys.executable, upgrade_clients.__file__, prefix, ",".join(endpoints)],
+        self._process = WarmProcess(
+            [sys.executable, "-c", Path(upgrade_clients.__file__).read_text(), prefix, ",".join(endpoints)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONSAFEPATH": "1", **variables},
+            env={**os.environ, **variables},
             text=True,
         )
 

@@ -10,6 +10,8 @@ import pytest
 from real_cluster import RealCluster
 from real_node import WAIT_S, RealNode, is_running, until
 
+from danube_raft.node.system.child_process import child_command
+
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 
@@ -65,3 +67,13 @@ def test_node_is_forked_unless_a_variable_needs_a_new_interpreter(tmp_path, vari
         supervisor = node.processes()[0]
         assert (supervisor.ppid(), supervisor.cmdline()[2]) == (os.getpid(), module)
         assert (node.stop()[0], node.survivors()) == (0, [])
+
+
+@pytest.mark.parametrize(
+    "module", ["bootstrap.conversion.converter", "bootstrap.conversion.hasher", "etcd.startup_probes"]
+)
+def test_child_that_other_tests_fork_also_starts_in_a_new_interpreter(module):
+    """It exits when it finds no request."""
+    command = child_command(f"danube_raft.node.{module}", str(os.getpid()))
+    completed = subprocess.run(command, input="", capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert (completed.returncode, completed.stderr) == (0, "")

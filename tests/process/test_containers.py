@@ -8,7 +8,7 @@ import os
 import shutil
 import sys
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -18,7 +18,7 @@ import yaml
 from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from real_cluster import ClusterNode, Guard, has_voters
 from real_node import WAIT_S, until
-from warm_cli import CommandServer, run_warm
+from warm_cli import forking_commands, run_warm
 
 from danube_raft import MetadataStore
 
@@ -130,5 +130,5 @@ def _run_pods(directory, hosts):
 
 
 if __name__ == "__main__":
-    with closing(CommandServer()) as server, server.forking():
+    with forking_commands():
         _run_pods(Path(sys.argv[1]), set_up_namespaces(Path(sys.argv[1])))

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from namespaces import NAME_SERVER, needs_namespaces, run_in_namespaces, set_up_namespaces
 from ports import free_ports
+from warm_cli import WarmProcess, forking_commands
 
 NAMES = ("host1", "host2", "host3")
 PUTS = 20
@@ -43,7 +44,7 @@ def _run_in_namespace(directory):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent_dns:
         silent_dns.bind((NAME_SERVER, 53))
         nodes = [
-            subprocess.Popen(
+            WarmProcess(
                 [sys.executable, "-m", "danube_raft_cli", "node", "start", "--data-dir", str(directory / name),
                  "--raft-listen", f"127.0.0.1:{raft_address.partition(':')[2]}", "--raft-advertise", raft_address,
                  "--client-listen", f"127.0.0.1:{client.partition(':')[2]}", "--client-advertise", client,
@@ -74,4 +75,5 @@ def _run_in_namespace(directory):
 
 
 if __name__ == "__main__":
-    _run_in_namespace(Path(sys.argv[1]))
+    with forking_commands():
+        _run_in_namespace(Path(sys.argv[1]))

@@ -11,6 +11,7 @@ import pytest
 import yaml
 from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from real_node import WAIT_S, RealNode, until
+from warm_cli import forking_commands
 
 from danube_raft import MetadataStore
 from danube_raft.net import bind_tcp_socket
@@ -93,4 +94,5 @@ def _run_in_namespace(directory):
 
 
 if __name__ == "__main__":
-    _run_in_namespace(Path(sys.argv[1]))
+    with forking_commands():
+        _run_in_namespace(Path(sys.argv[1]))

@@ -50,6 +50,13 @@ def shared_node(tmp_path_factory):
         os.umask(previous_umask)
 
 
+@pytest.fixture
+def forking(command_server):
+    """For a test of a setting or an error, which does not need a new interpreter."""
+    with command_server.forking():
+        yield
+
+
 def measure_first_put_s(data_dir):
     with RealNode(data_dir) as node, node.store() as store:
         store.put("/a", 1)
@@ -126,6 +133,7 @@ def test_child_processes_have_own_names_and_inherit_cpu_scheduling_policy(shared
     assert status["leader_id"] == status["node_id"]
 
 
+@pytest.mark.usefixtures("forking")
 def test_second_node_on_data_dir_exits_naming_lock_owner(shared_node, tmp_path):
     other = RealNode(shared_node.data_dir)
     other.log_path = tmp_path / "other.log"
@@ -134,6 +142,7 @@ def test_second_node_on_data_dir_exits_naming_lock_owner(shared_node, tmp_path):
     assert f"process {shared_node.process.pid}" in line
 
 
+@pytest.mark.usefixtures("forking")
 def test_occupied_port_exits_with_one_error_line(tmp_path):
     node = RealNode(tmp_path / "data")
     host, port = node.endpoint.split(":")
@@ -146,6 +155,7 @@ def test_occupied_port_exits_with_one_error_line(tmp_path):
     assert node.endpoint in line
 
 
+@pytest.mark.usefixtures("forking")
 def test_newer_or_corrupt_data_dir_causes_matching_exit_code(tmp_path):
     node = RealNode(build_data_dir(tmp_path / "data"))
     identity = node.data_dir / "identity.json"
@@ -165,6 +175,7 @@ def test_newer_or_corrupt_data_dir_causes_matching_exit_code(tmp_path):
     assert (code, "format" in line) == (14, True)
 
 
+@pytest.mark.usefixtures("forking")
 def test_node_exits_if_its_data_has_unsupported_feature_level(tmp_path, monkeypatch):
     """The older version might misinterpret later entries. The threaded node simulates the newer version."""
     level = limits.FEATURE_LEVEL + 1
@@ -182,6 +193,7 @@ def test_node_exits_if_its_data_has_unsupported_feature_level(tmp_path, monkeypa
     ("settings", "setting_name"),
     [({"heartbeat_ms": 900}, "election_min_ms"), ({"client_advertise": "nowhere"}, "client_advertise")],
 )
+@pytest.mark.usefixtures("forking")
 def test_invalid_setting_exits_naming_the_setting(tmp_path, settings, setting_name):
     code, line = start_and_fail(RealNode(tmp_path / "data", **settings))
     assert code == 2
@@ -196,6 +208,7 @@ def test_unusable_data_dir_exits_naming_the_path(tmp_path):
     assert str(tmp_path / "data") in line
 
 
+@pytest.mark.usefixtures("forking")
 def test_config_file_is_read_and_flags_override_it(tmp_path):
     file = tmp_path / "node.yaml"
     file.write_text("expiry_check_ms: 50\ndata_dir: /nowhere/at/all\n")

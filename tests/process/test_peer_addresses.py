@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from real_node import RealNode, until
+from warm_cli import forking_commands
 
 from danube_raft import MetadataStore
 
@@ -50,4 +51,5 @@ def test_single_node_with_auth_restarts_on_any_peer_address(tmp_path):
 
 
 if __name__ == "__main__":
-    restart_with_each_address(Path(sys.argv[1]))
+    with forking_commands():
+        restart_with_each_address(Path(sys.argv[1]))

@@ -162,7 +162,7 @@ def shell_and_node(directory, release, node_release):
         "DANUBE_RAFT_CLIENT_LISTEN": f"127.0.0.1:{client}",
         "DANUBE_RAFT_RAFT_LISTEN": f"127.0.0.1:{raft}",
     }
-    shell = Shell(directory, {HOSTS: node.endpoint}, environment)
+    shell = Shell(directory, {HOSTS: node.endpoint}, environment, forks_python=True)
     command = sys.executable, "-m", "danube_raft_cli", "key", "new"
     run_warm(command, timeout=60, check=True, cwd=directory, env=shell.environment)
     with node:
@@ -196,7 +196,7 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
     old_release = load_release(version)
     with shell_and_node(tmp_path, old_release, CHECKOUT) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
-        assert shell.run("Python", "python", "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
+        assert shell.run("Python", sys.executable, "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
         assert code_directories(node) == {str(ROOT)}
         docs = Path(old_release.variables["PYTHONPATH"]) / "docs"
         # A snapshot file of a newer version is the only thing that old clients cannot use.

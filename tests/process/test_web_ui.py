@@ -6,11 +6,12 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from browser import launch_browser
 from cluster_keys import ClusterKeys
-from optional_tools import require_tool
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 from real_cluster import RealCluster
 from real_node import WAIT_S, until
+from warm_cli import WarmProcess
 
 MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
 
@@ -27,7 +28,7 @@ def open_web_ui(browser, cluster, key_file, **options):
     command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", key_file]
     with ExitStack() as stack:
         ui = stack.enter_context(
-            subprocess.Popen([*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True)
+            WarmProcess([*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True)
         )
         stack.callback(ui.kill)
         address, errors = ui.stdout.readline().strip(), []
@@ -142,12 +143,10 @@ def check_as_viewer(page):
 def test_web_ui_works_for_mobile_viewer_and_keyboard_admin(tmp_path, monkeypatch):
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", admin := str(keys.write_admin(tmp_path / "admin.key")))
-    expect.set_options(timeout=30_000)
     with (
         RealCluster(tmp_path, cluster_key_file=keys.path) as cluster,
         cluster.store(1) as store,
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=require_tool("chromium")) as browser,
+        launch_browser() as browser,
     ):
         for key, value in (
             (f"/topics/{MARKUP}", MARKUP),

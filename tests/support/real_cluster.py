@@ -33,7 +33,7 @@ UNKNOWN_SOURCE = "nobody"
 
 
 GUARD = """
-import os, signal, sys
+import _signal as signal, posix as os, sys
 
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 started = {}

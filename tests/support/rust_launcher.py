@@ -10,9 +10,8 @@ It prints the path of a Unix socket, and exits when its standard input closes. E
 The kinds are `command`, `processes` (`node start`) and `threads` (a `Node` that takes the options of `node start`).
 """
 
-import gc
-import importlib
 import os
+import runpy
 import select
 import shutil
 import signal
@@ -22,14 +21,15 @@ import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 
 from danube_raft import Node
-from danube_raft.node.start import CORE_PROCESS_MODULES
 from danube_raft_cli.main import main
 
 START_TIMEOUT_S = 600
+warm_cli = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("warm_cli.py"))))
 
 
 def reap_children(*_):
@@ -83,9 +83,8 @@ def run(kind, arguments):
 
 
 def serve():
-    for name in (*CORE_PROCESS_MODULES, "danube_raft.node.embed.threads"):
-        importlib.import_module(name)
-    gc.freeze()
+    warm_cli.preload_checkout()
+    warm_cli.preload_command_line()
     with accept_and_fork() as connection:
         with connection.makefile() as file:
             kind, directory, log_path, *arguments = file.readline().removesuffix("\n").split("\0")
@@ -96,7 +95,8 @@ def serve():
     with Path(os.devnull).open("r+b") as null, Path(log_path).open("ab") as log:
         for number, stream in enumerate((null, null, log)):
             os.dup2(stream.fileno(), number)
-    run(kind, arguments)
+    with warm_cli.fast_exit():
+        run(kind, arguments)
 
 
 if __name__ == "__main__":

@@ -7,17 +7,19 @@ working directory, umask and standard streams. There are two kinds of callers:
   a new interpreter whenever a fork could behave differently, and always outside pytest, as in the benchmarks.
 - `WarmCli` is a small launcher for shell scripts, which exits with the exit code of the fork. It forwards no signals.
 
-Each earlier release has its own server, which runs this module with the packages of that release. It also forks
-scripts, and the children of the release's supervisor.
+The product starts some children as new interpreters. Those in `CHILD_MODULES` are forks too. Each earlier release has
+its own server, which runs this module with the packages of that release.
 
-All forks share the server's hash seed, and have more modules in memory than the real program.
+All forks share the server's hash seed, have more modules in memory than the real program, and exit without freeing
+them.
 """
 
+import atexit
 import fcntl
 import gc
 import importlib
 import io
-import json
+import marshal
 import os
 import resource
 import runpy
@@ -28,7 +30,7 @@ import subprocess
 import sys
 import threading
 import traceback
-from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, suppress
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
@@ -36,31 +38,46 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ("danube_raft_cli", "danube_raft_cli.etcd_command")
-PRELOADED_MODULES = ("danube_raft.config", "danube_raft.client.sync.store", "danube_raft_cli.etcd_command.main")
-RELEASE_CHILD = "danube_raft.node.process"
+ETCD_PROGRAM = "danube_raft_cli.etcd_command"
+PROGRAMS = ("danube_raft_cli", ETCD_PROGRAM)
+PRELOADED_MODULES = (
+    "danube_raft.client.sync.store",
+    "danube_raft.node.bootstrap.conversion.phase",
+    "danube_raft.node.embed.local_cluster",
+    "danube_raft.node.embed.threads",
+    "danube_raft.node.key_delivery.provision",
+    "danube_raft_cli.etcd_command.main",
+)
+CHILD_MODULES = (
+    "danube_raft.node.bootstrap.conversion.converter",
+    "danube_raft.node.bootstrap.conversion.hasher",
+    "danube_raft.node.etcd.startup_probes",
+    "danube_raft.node.process",
+    "danube_raft.node.start",
+)
 RELEASE_MODULES = (
     "start", "wiring", "consensus.handler", "log_writer.handler", "kv_server.handler", "transport.peers", "etcd.process"
 )  # fmt: skip
 """The modules below `danube_raft.node` that the server of a release preloads, if the release has them."""
 STARTUP_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "OPENSSL_", "LC_", "LANG", "TZ", "HOME", "TMPDIR")
 """The prefixes of the environment variables that take effect before a fork could set them."""
-SUPPORTED_OPTIONS = frozenset({"stdin", "stdout", "stderr", "cwd", "env", "text"})
+SUPPORTED_OPTIONS = frozenset({"stdin", "stdout", "stderr", "cwd", "env", "text", "bufsize"})
 MAX_DESCRIPTORS = 8
 prctl = SimpleNamespace(**runpy.run_path(str(ROOT / "danube_raft/node/system/prctl.py")))
 """Loaded by path, because `danube_raft` may be an earlier release."""
 LAUNCHER = """#!/bin/sh
 exec '{python}' -ISc '
-import json, os, socket, sys
+import _socket, marshal, posix, sys
 
-with socket.socket(socket.AF_UNIX) as connection:
-    connection.connect(sys.argv[1])
-    socket.send_fds(connection, [b"."], [0, 1, 2])
-    request = [["danube-raft", *sys.argv[2:]], dict(os.environ), os.getcwd(), os.umask(0), None]
-    connection.sendall(json.dumps(request).encode() + b"\\n")
-    sys.exit(connection.recv(1)[0])
+connection = _socket.socket(_socket.AF_UNIX)
+connection.connect(sys.argv[1])
+streams = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
+connection.sendmsg([b"."], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, streams)])
+connection.sendall(marshal.dumps([["danube-raft", *sys.argv[2:]], posix.environ, posix.getcwd(), posix.umask(0), None]))
+posix._exit(connection.recv(1)[0])
 ' '{address}' "$@"
 """
+"""It uses only built-in modules, because importing `socket` and `json` would triple its CPU time."""
 
 
 class WarmCli(NamedTuple):
@@ -111,6 +128,10 @@ def run_warm(command, *, timeout, check=False, **options):
     if check:
         result.check_returncode()
     return result
+
+
+def _is_child(command):
+    return list(command[1:3]) == ["-P", "-m"] and command[3] in CHILD_MODULES
 
 
 def _select_startup_variables(environment):
@@ -167,7 +188,8 @@ class CommandServer:
         return [sys.executable, "-m", "tests.support.warm_cli", descriptor], self._environment
 
     def _can_run(self, command):
-        return list(command[:3]) in ([sys.executable, "-m", program] for program in PROGRAMS)
+        is_program = list(command[1:3]) in (["-m", program] for program in PROGRAMS)
+        return command[0] == sys.executable and (is_program or command[1] == "-c" or _is_child(command))
 
     def fork(self, command, streams, options):
         """Start a child of this process, and return its ID. Returns None if the command needs a new interpreter."""
@@ -176,27 +198,36 @@ class CommandServer:
             return release_server.fork(command, streams, options)
         if (
             not self._can_run(command)
-            or not SUPPORTED_OPTIONS.issuperset(options)
+            or not (SUPPORTED_OPTIONS.issuperset(options) or _is_child(command))
             or _select_startup_variables(environment) != _select_startup_variables(self._environment)
             or _read_inherited_state() != self._inherited_state
         ):
             return None
         with self._lock, suppress(OSError):
             self.start()
-            return _request_fork(self._address, command[2:] if command[1] == "-m" else command[1:], streams, options)
+            return _request_fork(self._address, command, streams, options)
         return None
 
     @contextmanager
     def forking(self):
-        """Let `WarmProcess` use this server within the block."""
+        """Let `WarmProcess` and the product's `start_child` use this server within the block."""
+        child_process = importlib.import_module("danube_raft.node.system.child_process")
         WarmProcess.server = self
+        child_process.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": WarmProcess})
         try:
             yield
         finally:
-            WarmProcess.server = None
+            WarmProcess.server, child_process.subprocess = None, subprocess
 
     def close(self):
         self._cleanup.close()
+
+
+@contextmanager
+def forking_commands():
+    """Let a script outside pytest fork its nodes and commands."""
+    with closing(CommandServer()) as server, server.forking():
+        yield
 
 
 class ReleaseServer(CommandServer):
@@ -206,28 +237,26 @@ class ReleaseServer(CommandServer):
         command, environment = super()._server_command(descriptor)
         return [*command, "release"], environment | {"PYTHONPATH": f"{environment['PYTHONPATH']}:{ROOT}"}
 
-    def _can_run(self, command):
-        return list(command[:2]) == [sys.executable, "-c"] or super()._can_run(command)
 
-
-class ReleaseChildren(NamedTuple):
-    """The `WarmProcess.server` within a release, whose supervisor would start an interpreter for each child."""
+class ChildServer(NamedTuple):
+    """The `WarmProcess.server` within a fork."""
 
     address: str
 
     def fork(self, command, streams, options):
-        is_child = list(command[1:4]) == ["-P", "-m", RELEASE_CHILD]
-        return _request_fork(self.address, command[3:], streams, options) if is_child else None
+        with suppress(OSError):
+            return _request_fork(self.address, command, streams, options) if _is_child(command) else None
+        return None
 
 
-def _request_fork(address, arguments, streams, options):
+def _request_fork(address, command, streams, options):
     """Adopt a fork of the server, and return its ID or None. `options` are those of `Popen`."""
     environment = os.environ if options.get("env") is None else options["env"]
     passed_descriptors = options.get("pass_fds", ())
     os.umask(umask := os.umask(0o077))
     request = [
-        [os.fsdecode(word) for word in arguments],
-        {name: os.fsdecode(value) for name, value in environment.items()},
+        [os.fsdecode(word) for word in command[1:]],
+        {os.fsencode(name): os.fsencode(value) for name, value in environment.items()},
         str(Path(options.get("cwd") or ".").absolute()),
         umask,
         resource.getrlimit(resource.RLIMIT_NOFILE),
@@ -237,14 +266,16 @@ def _request_fork(address, arguments, streams, options):
         connection.connect(address)
         with prctl.adopting_orphans():
             socket.send_fds(connection, [b"."], [*streams, *passed_descriptors])
-            connection.sendall(json.dumps(request).encode() + b"\n")
+            connection.sendall(marshal.dumps(request))
             return int(pid) if (pid := connection.recv(32)) else None
 
 
-def _preload_checkout():
+def preload_checkout():
     start = importlib.import_module("danube_raft.node.start")
-    for name in (*PRELOADED_MODULES, *start.CORE_PROCESS_MODULES, *start.ETCD_PROCESS_MODULES):
+    for name in (*PRELOADED_MODULES, *CHILD_MODULES, *start.CORE_PROCESS_MODULES, *start.ETCD_PROCESS_MODULES):
         importlib.import_module(name)
+    # This fills the cache of regular expressions.
+    importlib.import_module("danube_raft.node.system.memory").SystemMemory().read_limit()
 
 
 def _preload_release():
@@ -254,13 +285,16 @@ def _preload_release():
             importlib.import_module(f"danube_raft.node.{name}")
 
 
-def _preload_command_line():
+def preload_command_line():
     """Do the work that all commands have in common."""
     module = importlib.import_module("danube_raft_cli.main")
     module.get_command = cache(module.get_command)
+    if hasattr(module, "hide_env_variables"):
+        module.hide_env_variables = cache(module.hide_env_variables)
     # A usage error builds the command tree and loads the validators.
     with redirect_stderr(io.StringIO()), suppress(SystemExit):
         module.main(["get", "/key", "--limit", "invalid"])
+    module.get_command(module.app).commands["node"].commands["start"].make_context("start", [])
     gc.freeze()
 
 
@@ -302,17 +336,18 @@ def _take_over_streams(descriptors):
 
 
 def _start_child_server(address):
-    """Fork a server for the children of a release's supervisor, which can adopt only its own descendants.
+    """Fork a server for the children of this process, which can adopt only its own descendants.
 
-    The server exits when the supervisor does.
+    The server exits when this process does.
     """
     read_end, write_end = os.pipe()
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(address)
         listener.listen()
-        if os.fork():
+        if pid := os.fork():
             os.close(read_end)
-            WarmProcess.server = ReleaseChildren(address)
+            atexit.register(lambda: (os.kill(pid, signal.SIGKILL), os.waitpid(pid, 0)))
+            WarmProcess.server = ChildServer(address)
             subprocess.Popen = WarmProcess
             return
         os.close(write_end)
@@ -322,37 +357,42 @@ def _start_child_server(address):
     sys.exit()
 
 
-def _run_request(connection, release_address=None):
+def _run_request(connection, address=None, is_release=False):
     descriptors = socket.recv_fds(connection, 1, MAX_DESCRIPTORS)[1]
     _take_over_streams(descriptors[:3])
-    with connection.makefile() as file:
-        sys.argv, environment, directory, umask, descriptor_limits, *passed_numbers = json.loads(file.readline())
-    os.environ.clear()
-    os.environ.update(environment)
+    with connection.makefile("rb") as file:
+        sys.argv, environment, directory, umask, descriptor_limits, *passed_numbers = marshal.load(file)
+    for name in os.environb.keys() - environment:
+        del os.environb[name]
+    os.environb.update(environment.items() - os.environb.items())
     os.chdir(directory)
     os.umask(umask)
     if sys.argv[0] == "danube-raft":
         _run_for_launcher(connection)
     resource.setrlimit(resource.RLIMIT_NOFILE, descriptor_limits)
-    _become_child_of_caller(connection)
+    _become_child_of_caller(connection, has_own_group=sys.argv[0] == "-P")
     _move_descriptors(descriptors[3:], passed_numbers)
-    if sys.argv[0] == RELEASE_CHILD:
-        os.setpgid(0, 0)
-    elif release_address and sys.argv[1:3] == ["node", "start"]:
-        _start_child_server(f"{release_address}.{os.getpid()}")
     if sys.argv[0] == "-c":
         exec(sys.argv.pop(1), {"__name__": "__main__"})
-    else:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        return
+    del sys.argv[: sys.argv.index("-m") + 1]
+    starts_interpreters = sys.argv[1:3] == ["node" if is_release else "cluster", "start"] or sys.argv[0] == ETCD_PROGRAM
+    if starts_interpreters:
+        _start_child_server(f"{address}.{os.getpid()}")
+    if sys.argv[0] in CHILD_MODULES:
+        sys.modules.pop(sys.argv[0], None)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
-def _become_child_of_caller(connection):
+def _become_child_of_caller(connection, has_own_group):
     """Fork again, and let the parent exit. The caller is a subreaper until it has received the ID of the orphan."""
     parent_pid = os.getpid()
     if os.fork():
         os._exit(0)
     while os.getppid() == parent_pid:
         select.select([], [], [], 0.001)
+    if has_own_group:
+        os.setpgid(0, 0)
     with connection:
         connection.sendall(b"%d" % os.getpid())
 
@@ -374,17 +414,39 @@ def _run_for_launcher(connection):
             os._exit(0)
 
 
+@contextmanager
+def fast_exit():
+    """Exit after the block as the interpreter would, but without freeing the modules.
+
+    That would copy most of the server's memory. The interpreter handles errors, such as a broken stream.
+    """
+    code = 0
+    try:
+        yield
+    except SystemExit as end:
+        code = end.code or 0
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    with suppress(OSError, ValueError):
+        if isinstance(code, int):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(code)
+    sys.exit(code)
+
+
 def _serve():
     with socket.socket(fileno=int(sys.argv[1])) as listener:
-        release_address = listener.getsockname() if sys.argv[2:] == ["release"] else None
-        if release_address:
+        address, is_release = listener.getsockname(), sys.argv[2:] == ["release"]
+        if is_release:
             _preload_release()
         else:
-            _preload_checkout()
-        _preload_command_line()
+            preload_checkout()
+        preload_command_line()
         os.write(1, b"ready\n")
         connection = _accept_and_fork(listener)
-    _run_request(connection, release_address)
+    with fast_exit():
+        _run_request(connection, address, is_release)
 
 
 if __name__ == "__main__":
