@@ -20,7 +20,7 @@ def snapshots(node):
 def write(node, first, last):
     with node.store() as store:
         for number in range(first, last):
-            store.put(f"/k{number % 10}", {"n": number, "padding": "x" * 200})
+            store.put(f"/k{number % 10}", {"n": number, "padding": "x" * 2_000})
 
 
 def write_until(node, first, condition):
@@ -32,8 +32,8 @@ def write_until(node, first, condition):
 
     def write_and_check():
         nonlocal last
-        write(node, last, last + 100)
-        last += 100
+        write(node, last, last + 10)
+        last += 10
         return condition()
 
     until(write_and_check, "snapshots of what is written")
@@ -62,8 +62,8 @@ def test_node_restarts_from_snapshot_after_kill_or_corruption(tmp_path):
         node.start()
         assert_latest_values(node, last)
         assert node.count_in_log(f"snapshot {newest.name} cannot be used") == 1
-        write(node, last, last + 300)
-        assert_latest_values(node, last + 300)
+        write(node, last, last + 30)
+        assert_latest_values(node, last + 30)
 
 
 def test_embedded_node_works_with_sigchld_ignored(tmp_path):
@@ -74,8 +74,8 @@ def test_embedded_node_works_with_sigchld_ignored(tmp_path):
             epoch = store.status()["boot_epoch"]
 
             def has_two_snapshots():
-                for _ in range(100):
-                    store.put("/k", "x" * 500)
+                for _ in range(10):
+                    store.put("/k", "x" * 5_000)
                 return len(list((tmp_path / "snapshots").glob("*.snap"))) == 2
 
             until(has_two_snapshots, "two snapshots")
