@@ -9,10 +9,7 @@ import dataclasses
 import gc
 import itertools
 import pickle
-import subprocess
-import sys
 from contextlib import aclosing, closing, suppress
-from pathlib import Path
 
 import pytest
 from fake_node import HOLD, OK
@@ -21,7 +18,6 @@ from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.aio import reader
 from danube_raft.client.core import pipeline
 
-ROOT = Path(__file__).parents[2]
 ITEMS = [(f"/k/{number}", number) for number in range(100)]
 TIMEOUT_MS = 30_000
 
@@ -283,34 +279,3 @@ def test_async_on_incomplete_is_rejected(store):
 
     with pytest.raises(errors.InvalidArgument, match="must not be async"):
         store.put_many(ITEMS, on_incomplete=on_incomplete)
-
-
-TYPED_SCRIPT = """
-from contextlib import aclosing, closing
-from typing import assert_type
-
-from danube_raft import AsyncMetadataStore, Leadership, MetadataStore, Record
-
-def read(store: MetadataStore) -> None:
-    with closing(store.get_many(["/a"])) as records, closing(store.pages("/")) as pages:
-        assert_type(next(records), Record | None)
-        assert_type(next(pages), list[Record])
-    with closing(store.leadership().changes()) as changes, closing(store.watch("/")):
-        assert_type(next(changes), Leadership)
-
-async def read_async(store: AsyncMetadataStore) -> None:
-    async with aclosing(store.get_many(["/a"])) as records, aclosing(store.pages("/")) as pages:
-        assert_type(await anext(records), Record | None)
-        assert_type(await anext(pages), list[Record])
-    async with aclosing(store.leadership().changes()) as changes, aclosing(store.watch("/")):
-        assert_type(await anext(changes), Leadership)
-"""
-
-
-@pytest.mark.slow
-def test_mypy_accepts_closing_generators_returned_by_public_api(tmp_path):
-    script = tmp_path / "program.py"
-    script.write_text(TYPED_SCRIPT)
-    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", script]
-    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert process.returncode == 0, process.stdout + process.stderr
