@@ -13,6 +13,7 @@ import pytest
 from fake_node import FakeNode
 from real_node import embedded_node
 from typer.main import get_command
+from warm_cli import WarmProcess
 
 from danube_raft_cli.main import main
 
@@ -102,7 +103,7 @@ def spawn_cli():
             command = [sys.executable, "-m", "danube_raft_cli", *arguments]
             environment = {**os.environ, **environment}
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-            process = cleanup.enter_context(subprocess.Popen(command, text=True, env=environment, **pipes))
+            process = cleanup.enter_context(WarmProcess(command, text=True, env=environment, **pipes))
             cleanup.callback(process.kill)
             return process
 
