@@ -3,7 +3,13 @@
 import os
 
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture import providers
 from seeds import is_long_run
+
+# Hypothesis would parse every imported module for constants. That takes seconds, and the examples of a test would
+# depend on which other tests were collected.
+if not is_long_run():
+    providers._get_local_constants = providers.Constants
 
 
 def examples(short, *, long, **options):
