@@ -51,6 +51,12 @@ COLD_START_TESTS = (
 REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}
 
 
+def pytest_sessionstart(session):
+    """Save a quarter of the CPU time of etcd and its tools. The long series measure etcd, so they keep the default."""
+    if not session.config.getoption("seeds"):
+        os.environ["GOGC"] = "400"
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem):
     """Run each coroutine test in its own event loop."""
