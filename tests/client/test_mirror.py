@@ -72,7 +72,7 @@ def test_wait_for_future_revision_does_not_delay_other_waits(danube_store, topic
     monkeypatch.setattr(async_mirror, "STATE_CHECK_INTERVAL_MS", LIMIT_MS)
     far_waiter = threads.submit(topics.wait, 9_999)
     until(lambda: topics._async_resource._revision_waiters, "the waiter for the future revision")
-    topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=2_000)
+    topics.wait(danube_store.put("/elsewhere", 1).revision, timeout_ms=LIMIT_MS // 2)
     topics.close()
     with pytest.raises(errors.Rejected, match="closed"):
         far_waiter.result()

@@ -153,7 +153,7 @@ def test_listener_receives_suspended_state_if_no_node_is_reachable():
         connection.add_listener(early_states.append)
         with connection:
             connection.add_listener(late_states.append)
-            until(lambda: early_states and late_states, "both listeners", 2)
+            until(lambda: early_states and late_states, "both listeners")
     assert early_states == late_states == [State.SUSPENDED]
 
 

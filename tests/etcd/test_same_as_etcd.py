@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+from real_node import until
 from seeds import series
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
@@ -277,7 +278,11 @@ def etcd(find_executable, tmp_path_factory):
 @pytest.fixture
 def live_addresses(cluster, etcd):
     """One running node of each cluster, because the comparison of etcdctl kills both leaders."""
-    return [next(filter(reported_leader, each.addresses)) for each in (cluster, etcd)]
+
+    def find_address(addresses):
+        return until(lambda: next(filter(reported_leader, addresses), None), "a node with a leader")
+
+    return [find_address(each.addresses) for each in (cluster, etcd)]
 
 
 def test_json_responses_match_etcd(cluster, etcd):
