@@ -149,7 +149,7 @@ class FileSystem:
         return path
 
     def list_names(self, directory: Path) -> list[str]:
-        return [path.name for path in directory.iterdir()]
+        return sorted(path.name for path in directory.iterdir())
 
     def make_directory(self, path: Path) -> None:
         """Create a directory durably if it does not exist."""
