@@ -246,9 +246,7 @@ class Discovery(Collaborator):
         target_addresses = {
             seed for seed in self._config.seed_nodes if normalize_address(seed) not in normalized_addresses
         }
-        urgent_addresses = self._nodes.addresses_to_recheck | set(
-            filter(self._nodes.routes.has_alternatives, known_addresses)
-        )
+        urgent_addresses = self._nodes.addresses_to_recheck | self._nodes.routes.addresses_with_alternatives
         target_addresses |= urgent_addresses | {self._updated_address(core)} - {""}
         # The only member has no node to find, and an unrelated node may have taken its previous port.
         if not core.leader_id and (known_addresses or self._has_peers):

@@ -197,7 +197,7 @@ class KnownNodes(Collaborator):
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
-        committed_index, _ = core.committed_configuration
+        committed_index, committed_configuration = core.committed_configuration
         if 0 < self.remote_configuration.entry_index <= committed_index:
             self.remote_configuration = RemoteConfiguration(0, Configuration())
             self._have_peers_changed = True
@@ -226,7 +226,8 @@ class KnownNodes(Collaborator):
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
         self.addresses = addresses
-        self.routes.set_configurations(self.remote_configuration.configuration, self.configuration)
+        newest_configurations = (self.remote_configuration.configuration, self.configuration)
+        self.routes.update(addresses.values(), newest_configurations, committed_configuration)
         link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
         if link_addresses != self._link_addresses:
             self._link_addresses = link_addresses

@@ -66,13 +66,41 @@ def test_member_moves_to_updated_urls_of_which_only_the_second_works(cluster):
     assert cluster.count_replicas("/key") == 2
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("new_urls", ["the URL in use", "a future URL", "another unreachable URL first"])
+def test_update_that_drops_the_raft_address_interrupts_nothing(cluster, role, new_urls):
+    leader, term = use_second_urls(cluster)
+    host = leader.node_id if role == "leader" else 3 - leader.node_id
+    hosts, raft_host = {
+        "the URL in use": ([10 + host], 10 + host),
+        "a future URL": ([7], host),
+        "another unreachable URL first": ([7, 10 + host], 7),
+    }[new_urls]
+    assert cluster.change("update", host, tuple(map(peer_url, hosts))) == ""
+    cluster.advance(3_000)
+    assert cluster.count_replicas("/key") == 2
+    assert (leader.status()["term"], cluster.configuration.member(host).raft_addr) == (term, f"host{raft_host}:2380")
+
+
+def test_leader_that_is_reachable_at_its_second_url_can_be_removed(cluster):
+    leader, _ = use_second_urls(cluster)
+    assert cluster.change("remove", leader.node_id) == ""
+
+
+def use_second_urls(cluster):
+    cluster.listen_addresses = {1: "host11:2380", 2: "host12:2380"}
+    cluster.advance(5_000)
+    leader = cluster.await_leader()
+    return leader, leader.status()["term"]
+
+
 def configuration_with(*urls):
     return Configuration(etcd_members=(EtcdMember(1, 1, "", urls),))
 
 
 def test_route_needs_a_response_of_the_member_at_a_stored_url():
     routes, info = Routes(cluster_id=5), NodeInfo(1, 5, "a:1", "", (), True, 0, 0)
-    routes.set_configurations(configuration_with("http://a:1", "http://b:1"))
+    routes.update(["a:1"], [configuration_with("http://a:1", "http://b:1")], Configuration())
     for address, other_info in (
         ("b:1", info._replace(raft_addr="c:1")),
         ("b:1", info._replace(cluster_id=6)),
@@ -80,7 +108,7 @@ def test_route_needs_a_response_of_the_member_at_a_stored_url():
     ):
         assert (routes.record_response(address, other_info, 0), routes.choose("a:1")) == (address, "a:1")
     assert (routes.record_response("b:1", info, 0), routes.choose("a:1")) == ("a:1", "b:1")
-    routes.set_configurations(configuration_with("http://a:1", "http://c:1"))
+    routes.update(["a:1"], [configuration_with("http://a:1", "http://c:1")], Configuration())
     assert routes.choose("a:1") == "a:1"
 
 
@@ -89,3 +117,11 @@ def test_dial_addresses_are_distinct_usable_and_limited():
     assert list_dial_addresses("a:1", [["http://c:1"], urls]) == ("a:1", "b:1")
     assert list_dial_addresses("c:1", [urls]) == ("c:1",)
     assert len(list_dial_addresses("a:1", [[f"http://a:{port}" for port in range(1, 99)]])) == MAX_DIAL_ADDRESSES
+
+
+def test_restarted_node_takes_former_urls_from_the_committed_configuration():
+    routes, newest = Routes(cluster_id=5), [configuration_with("http://b:1")]
+    routes.update(["a:1"], newest, configuration_with("http://a:1", "http://b:1"))
+    assert routes.list_addresses("a:1") == ("a:1", "b:1")
+    routes.update(["b:1"], newest, newest[0])
+    assert routes.list_addresses("b:1") == ("b:1",)
