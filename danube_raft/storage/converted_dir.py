@@ -210,7 +210,7 @@ class ConvertedDir(DataDir):
                     self.staging_dir.path,
                     self.store.path,
                 )
-            self._check_lock_is_no_link()
+            self._check_lock_link()
             for path in filter(exists, (*directories, self.path / "lock")):
                 if is_directory(path) != (path in directories):
                     code = errno.EISDIR if is_directory(path) else errno.ENOTDIR

@@ -477,10 +477,17 @@ class DataDir(LockedDir):
         return self._create_lock_file()
 
     def _create_lock_file(self) -> int:
-        self._check_lock_is_no_link()
-        return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        no_follow = 0 if self._check_lock_link() else os.O_NOFOLLOW
+        return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | no_follow, 0o600)
 
-    def _check_lock_is_no_link(self) -> None:
-        """The holder overwrites the file. It cannot replace a link, because another node may have locked the target."""
-        if file_type(self.path / "lock", follow_symlinks=False) == stat.S_IFLNK:
-            raise ConfigInvalid(f"cannot lock {self.path}: {self.path / 'lock'} is a symbolic link; remove the link")
+    def _check_lock_link(self) -> bool:
+        """Return whether the lock file is a link. Raises ConfigInvalid if neither this user nor root owns the link.
+
+        The holder overwrites the file. It cannot replace a link, because another node may have locked the target.
+        """
+        path = self.path / "lock"
+        if file_type(path, follow_symlinks=False) != stat.S_IFLNK:
+            return False
+        if path.lstat().st_uid not in (0, os.geteuid()):
+            raise ConfigInvalid(f"cannot lock {self.path}: {path} is a symbolic link of another user; remove the link")
+        return True

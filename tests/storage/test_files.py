@@ -116,8 +116,21 @@ def test_conversion_is_not_staged_through_a_link(tmp_path, outside_file):
     assert not data_dir.staging_dir.path.is_symlink()
 
 
-def test_lock_that_is_a_link_is_rejected(tmp_path, outside_file):
+def test_lock_may_be_a_link_of_the_same_user(tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/lock").symlink_to(tmp_path / "elsewhere")
+    data_dir = DataDir(tmp_path / "data")
+    data_dir.acquire()
+    assert os.path.samestat(os.fstat(data_dir.lock_fd), (tmp_path / "elsewhere").stat())
+    data_dir.release()
+
+
+def test_lock_that_is_a_link_of_another_user_is_rejected(tmp_path, outside_file, monkeypatch):
     (tmp_path / "data/lock").symlink_to(outside_file)
+    if user_id := os.geteuid():
+        monkeypatch.setattr(os, "geteuid", lambda: user_id + 1)
+    else:
+        os.lchown(tmp_path / "data/lock", 1, 1)
     data_dir = ConvertedDir(tmp_path / "data")
     for step in (
         DataDir(data_dir.path).acquire,
