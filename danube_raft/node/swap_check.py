@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import psutil
 
-from danube_raft.config import MIB, Config
+from danube_raft.config import MIB, WILDCARD_HOSTS, Config, is_loopback, normalize_addresses
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import check_can_start_empty, list_dial_addresses
@@ -223,11 +223,9 @@ def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | 
     for address in addresses:
         dial_addresses, failures = list_dial_addresses(address, list_member_urls(report)), []
         for dial_address in dial_addresses:
-            try:
-                connect(dial_address).close()
+            if not (cause := _describe_connection_failure(config, dial_address)):
                 break
-            except NotListening as error:
-                failures.append(f"{dial_address} is unreachable: {error}")
+            failures.append(f"{dial_address} is unreachable: {cause}")
         else:
             # Once this member is stopped, the others are probably stopped too.
             is_obstacle = occupant is not None or not any(map(lookup, dial_addresses))
@@ -236,6 +234,19 @@ def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | 
                 "it, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
             )
     findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")
+
+
+def _describe_connection_failure(config: Config, address: str) -> str:
+    """Return why `address` leads to no other member; empty if it may. A URL such as `localhost` leads to this one."""
+    try:
+        with connect(address) as connection:
+            (ip, port, *_), source_ip = connection.getpeername(), connection.getsockname()[0]
+    except (NotListening, OSError) as error:
+        return str(error)
+    hosts = (ip, *WILDCARD_HOSTS) if ip == source_ip or is_loopback(ip) else (ip,)
+    own_addresses = normalize_addresses(map(resolve_listen_address, config.raft_listen_addresses))
+    is_own_port = not own_addresses.isdisjoint(normalize_addresses(f"{host}:{port}" for host in hosts))
+    return "from this host, it leads to this member itself" if is_own_port else ""
 
 
 # ---------------------------------------------------------------- certificates

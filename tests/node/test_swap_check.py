@@ -1,6 +1,7 @@
 """The steps of the check that need no running etcd. `tests/etcd_command/test_check.py` runs the command."""
 
 import resource
+import socket
 from dataclasses import replace
 
 import pytest
@@ -59,3 +60,15 @@ def test_directory_of_another_user_is_an_obstacle_with_a_warning():
         assert list(directory.iterdir()) == []
     assert "chown -R nobody" in findings.obstacles[0]
     assert "run the check as the user that runs etcd" in findings.warnings[0]
+
+
+@pytest.mark.parametrize(("listen_host", "is_own"), [("127.0.0.1", True), ("[::]", True), ("127.0.0.2", False)])
+def test_url_that_leads_to_this_member_does_not_reach_a_peer(monkeypatch, listen_host, is_own):
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in (closed_port, listener)]
+        monkeypatch.setattr(swap_check, "list_other_addresses", lambda *_: addresses[:1])
+        monkeypatch.setattr(swap_check, "list_member_urls", lambda _: [[f"http://{each}" for each in addresses]])
+        config = Config(raft_listen=f"{listen_host}:{listener.getsockname()[1]}", raft_advertise="own:2380")
+        swap_check._check_peers(config, None, object(), findings := Findings())
+    assert ["leads to this member itself" in obstacle for obstacle in findings.obstacles] == [True] * is_own
