@@ -17,6 +17,7 @@ from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
+from danube_raft.wire.local import SpaceStatus
 
 RAISED = Config(max_request_bytes=32 * MIB, max_txn_ops=1_000)
 LARGE_PUT = "put", "/k", bytes(DEFAULT_MAX_REQUEST_BYTES)
@@ -74,6 +75,23 @@ def test_user_gets_the_limit_only_for_a_permitted_write(tmp_path):
     (reply,) = node.replies(1)
     assert (reply[0], "limit of 128" in str(reply)) == (errors.TooManyOperations.code, True)
     assert node.machine.sessions.may_have_applied_request((keys[0], 7), 1)
+
+
+def test_pending_rejection_is_charged_for_the_write_that_it_retains():
+    node = serving_node(Config(waiting_max_bytes=8 * MIB))
+    request_ids = [node.send(*LARGE_PUT, client_id=7, serial=serial) for serial in (1, 2)]
+    node.settle()
+    statuses = [node.pop_replies(request_id)[0][REPLY_STATUS] for request_id in request_ids]
+    assert statuses == [errors.RequestTooLarge.code, errors.Overloaded.code]
+
+
+def test_read_only_node_proposes_no_rejection(tmp_path):
+    node = AuthenticatedKv(tmp_path)
+    node.write("raise_feature_level", features.LARGE_REQUESTS)
+    key = node.add_user("alice", write=("/",))
+    node.receive_from_consensus(SpaceStatus(low=True, read_only_index=node.machine.applied_index))
+    node.send_and_run(LARGE_TXN[0], 1, *LARGE_TXN[1:], key=key, client_id=7, serial=1)
+    assert [reply[0] for reply in node.replies(1)] == [errors.NoSpace.code]
 
 
 def test_exposed_node_rejects_enabling_auth_only_through_the_log(monkeypatch):

@@ -183,6 +183,11 @@ class Admission(Service):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
         feature_gate.check_write(request.fields, machine.feature_level, request.size)
 
+    def check_not_read_only(self) -> None:
+        """Raise NoSpace if this node was started on a full disk, because it could never apply what it proposes."""
+        if self._space_status.read_only_index >= 0:
+            raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
+
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.
 
@@ -193,8 +198,7 @@ class Admission(Service):
         fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
         if (fits_window and not self._space_status.low) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
-        if self._space_status.read_only_index >= 0:
-            raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
+        self.check_not_read_only()
         machine = self._replica.machine
         if not needs_space(machine.history, machine.leases, op := parse_operation(request.fields)):
             return

@@ -351,6 +351,7 @@ class KvServer(Handler):
             if request.key:
                 self.access.check(request)
             if rejection is not None:
+                self.admission.check_not_read_only()
                 self.writes.propose_rejection(request, rejection)
                 return
             if request.size >= MIN_LARGE_TXN_BYTES:

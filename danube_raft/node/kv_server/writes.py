@@ -417,7 +417,8 @@ class WriteService(Service):
         """Propose `rejection` in place of a client's write, with the write's session and serial. Raises Overloaded."""
         _, session, serial, low_water = self.build_command(request)[:ARGUMENTS]
         command = build_command(rejection, session=session, serial=serial, low_water=low_water)
-        self.batches.add(command, len(codec.pack(command)), request)
+        # The queue retains the whole request until the response.
+        self.batches.add(command, request.size, request)
         self.wake()
 
     def build_command(self, request: ClientRequest) -> Command:
