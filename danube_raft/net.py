@@ -106,6 +106,11 @@ def is_ip_address(address: str) -> bool:
     return True
 
 
+def has_valid_host(address: str) -> bool:
+    """Whether the host in `host:port` is an IP address, or a name that may be looked up."""
+    return bool(_HOST_NAME.fullmatch(parse_host(address))) or is_ip_address(address)
+
+
 def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
     failures = {host: _dns_failures.get(host) for host in map(parse_host, addresses)}
@@ -132,7 +137,7 @@ def resolve_in_background(
     to `preferred_address`, that is the result. Raises ValueError for an invalid host name, and RuntimeError if the
     process cannot start another thread.
     """
-    if not _HOST_NAME.fullmatch(parse_host(address)):
+    if not has_valid_host(address):
         raise ValueError("not a valid host name")
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
     result_socket_address = f"inproc://resolver-{next(_resolver_ids)}"

@@ -25,7 +25,7 @@ from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import check_can_start_empty, list_dial_addresses
 from danube_raft.errors import Fatal
 from danube_raft.etcd_file.member_dir import MemberDirReport
-from danube_raft.net import lookup
+from danube_raft.net import has_valid_host, lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.bootstrap.conversion import forecast
 from danube_raft.node.bootstrap.conversion.handler import list_member_urls
@@ -222,6 +222,11 @@ def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | 
     addresses = list_other_addresses(config, report)
     for address in addresses:
         dial_addresses, failures = list_dial_addresses(address, list_member_urls(report)), []
+        findings.obstacles += [
+            f"the peer address {each} has no valid host name; correct it with `etcdctl member update`"
+            for each in dial_addresses
+            if not has_valid_host(each)
+        ]
         for dial_address in dial_addresses:
             if not (cause := _describe_connection_failure(config, dial_address)):
                 break

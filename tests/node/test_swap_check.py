@@ -72,3 +72,11 @@ def test_url_that_leads_to_this_member_does_not_reach_a_peer(monkeypatch, listen
         config = Config(raft_listen=f"{listen_host}:{listener.getsockname()[1]}", raft_advertise="own:2380")
         swap_check._check_peers(config, None, object(), findings := Findings())
     assert ["leads to this member itself" in obstacle for obstacle in findings.obstacles] == [True] * is_own
+
+
+def test_invalid_host_name_is_an_obstacle_beside_a_working_url(monkeypatch):
+    monkeypatch.setattr(swap_check, "list_other_addresses", lambda *_: ["a:1"])
+    monkeypatch.setattr(swap_check, "list_member_urls", lambda _: [["http://a:1", "http://[::1]:1", "http://_b:1"]])
+    monkeypatch.setattr(swap_check, "_describe_connection_failure", lambda *_: "")
+    swap_check._check_peers(Config(), None, object(), findings := Findings())
+    assert ["_b:1 has no valid host name" in obstacle for obstacle in findings.obstacles] == [True]
