@@ -1,8 +1,7 @@
 """etcd's Compact against a model, in a store that keeps running out of space.
 
 - Nothing is compacted unless a client asks for it, and nothing above the revision that the client names.
-- That revision itself is compacted only if the store still lacks space without it.
-- Afterwards, either the store has space, or it holds no value that etcd would have freed.
+- That revision itself is compacted only if the store lacks space. It then holds no value that etcd would have freed.
 """
 
 import random
@@ -62,10 +61,10 @@ class Model:
         if revision > self.revision:
             return "future"
         before = self.compaction_revision
-        self.compaction_revision = max(before, revision - 1)
         if self.lacks_space and revision > max(before, 1):
             self.compaction_revision = revision
             return "last revision"
+        self.compaction_revision = max(before, revision - 1)
         return "compacted" if 0 < before == self.compaction_revision else "earlier revisions"
 
 

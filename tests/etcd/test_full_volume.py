@@ -131,6 +131,9 @@ def test_delete_and_compact_free_a_full_quota(tmp_path):
 
 def recover_from_full_quota(address, has_later_delete):
     """Follow etcd's guide for NOSPACE, and return what each step shows."""
+    # Without its overwritten values, the store is just below the quota.
+    for _ in range(2):
+        put(address, "overwritten")
     assert put_until_rejected(address)[1] == NO_SPACE
     revision = int(post_json(address, "kv/deleterange", key="MQ==", range_end="AA==")["header"]["revision"])
     if has_later_delete:
@@ -142,18 +145,18 @@ def recover_from_full_quota(address, has_later_delete):
     responses.append(post_json(address, "maintenance/defragment"))
     for alarm in list_alarms(address):
         post_json(address, "maintenance/alarm", action="DEACTIVATE", **alarm)
-    responses.append(put(address, "key"))
+    responses += [put(address, f"new {number}") for number in range(3)]
     return [(response.get("message"), response.get("count")) for response in responses], list_alarms(address)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("has_later_delete", [False, True])
 def test_full_quota_is_recovered_as_in_etcd(tmp_path, find_executable, has_later_delete):
-    with running_etcd(find_executable, tmp_path / "etcd", None, [f"--quota-backend-bytes={MIB}"]) as address:
+    with running_etcd(find_executable, tmp_path / "etcd", None, [f"--quota-backend-bytes={4 * MIB}"]) as address:
         expected = recover_from_full_quota(address, has_later_delete)
     print(expected)
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    with RealNode(tmp_path / "data", etcd_listen=address, quota_bytes=MIB):
+    with RealNode(tmp_path / "data", etcd_listen=address, quota_bytes=4 * MIB):
         await_port(address)
         assert recover_from_full_quota(address, has_later_delete) == expected
 

@@ -367,8 +367,8 @@ def compact(request: Any) -> Procedure:
     """Serve Compact. etcd can still read and watch the compaction revision itself, whereas a native watch starts after
     it. The node therefore keeps one more revision.
 
-    Unlike etcd's, that revision holds the values that it replaced. So it is compacted too if the alarm NOSPACE outlasts
-    the compaction of the earlier ones, because no write may be possible that would let the client name a later one.
+    Unlike etcd's, that revision holds the values that it replaced. So it is compacted too during the alarm NOSPACE,
+    when an operator expects a delete and a compaction to free the space, and no later revision may be possible.
     """
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
@@ -380,20 +380,13 @@ def compact(request: Any) -> Procedure:
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
     if request.revision > reply[REPLY_REVISION]:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
-    compaction_revision, kept_revision_count = status["compaction_revision"], 0 if _lacks_space(reply) else 1
-    if request.revision < 0 or (compaction_revision and request.revision - kept_revision_count <= compaction_revision):
+    lacks_space = any(kind == NO_SPACE_ALARM for _, kind in find_alarms(status, reply[REPLY_NODE_ID]))
+    target_revision = request.revision if lacks_space else request.revision - 1
+    compaction_revision = status["compaction_revision"]
+    if request.revision < 0 or (compaction_revision and target_revision <= compaction_revision):
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision has been compacted")
-    # If several compactions to the same revision are concurrent, only the first succeeds.
-    is_strict = status["feature_level"] >= features.ETCD_COMPACTION
-    if request.revision - 1 > compaction_revision:
-        reply = yield NodeRequest(CompactOp(request.revision - 1, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
-        if not kept_revision_count and not _lacks_space((yield NodeRequest(StatusOp()))):
-            kept_revision_count = 1
-    if request.revision > 1 and not kept_revision_count:
-        reply = yield NodeRequest(CompactOp(request.revision, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
+    if request.revision > 1:
+        # If several compactions to the same revision are concurrent, only the first succeeds.
+        is_strict = status["feature_level"] >= features.ETCD_COMPACTION
+        reply = yield NodeRequest(CompactOp(target_revision, is_strict), timeout_ms=WAIT_UNTIL_CLIENT_DEADLINE)
     return with_header(messages.CompactionResponse(), reply)
-
-
-def _lacks_space(status_reply: WireReply) -> bool:
-    alarms = find_alarms(parse_status(status_reply), status_reply[REPLY_NODE_ID])
-    return any(alarm_kind == NO_SPACE_ALARM for _, alarm_kind in alarms)
