@@ -17,10 +17,13 @@ def to_member_id(status: CoreStatus, node_id: int) -> int:
 
 
 def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
-    """Return the member ID and kind of each alarm in the status of a node. A full store is an alarm of that node."""
+    """Return the member ID and kind of each alarm in the status of a node.
+
+    A full store is an alarm of the member with the lowest node ID, so that all members report the same alarm.
+    """
     full_node_ids = list(status.get("low_space_node_ids", ()))
     if status.get("full"):
-        full_node_ids.append(node_id)
+        full_node_ids.append(min((member["node_id"] for member in status.get("members", ())), default=node_id))
     if status.get("low_memory"):
         full_node_ids.append(status.get("memory_node_id", node_id))
     return sorted(

@@ -197,6 +197,12 @@ def test_lack_of_memory_is_an_alarm_of_the_limiting_member():
     assert find_alarms(status | {"low_memory": False}, 2) == []
 
 
+def test_full_store_is_the_same_alarm_on_every_member():
+    members = [{"node_id": node_id, "member_id": 11 * node_id} for node_id in (3, 1, 2)]
+    status = {"full": True, "members": members, "etcd_members": members}
+    assert [find_alarms(status, node_id) for node_id in (1, 2, 3)] == [[(11, "nospace")]] * 3
+
+
 def test_follower_reports_leaders_low_space_to_kv_server():
     node = SteppedConsensus()
     node.follow(1)
