@@ -182,13 +182,13 @@ def _read_snapshot(
     memory_limit = apply_limit_setting(config, read_memory_limit())
     capacity_bytes = largest_store_bytes(memory_limit.limit_bytes) if memory_limit else MAX_INTEGER
     with snapshot_path(snapshot, identity) as path, ProgressBar("reading the snapshot"):
-        state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes)
+        state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes, config.max_request_bytes)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
             warn(escape_controls(f"unsupported: {text}"))
         raise InvalidArgument(
             f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
-            "Remove them in etcd and take another snapshot, or use --skip-unsupported"
+            "Remove them in etcd and take another snapshot, or use --skip-unsupported" + state.removal_hint()
         )
     return state
 

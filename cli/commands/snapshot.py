@@ -133,10 +133,12 @@ def status(settings: Settings, file: SnapshotArgument, identity: IdentityOption 
     bound.
     """
     from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
+    from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 
     with snapshot_path(file, identity) as path, ProgressBar("checking the snapshot", 100) as progress:
         snapshot = load_native_or_etcd_snapshot(path, on_progress=progress.set_completed_count)
-    for text in (*snapshot.warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
+    warnings = snapshot.list_warnings(DEFAULT_MAX_REQUEST_BYTES)
+    for text in (*warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
         warn(escape_controls(text))
     fields, output_format = snapshot.summary(), settings.format()
     if output_format is not Format.JSON:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import fcntl
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
@@ -39,13 +39,13 @@ from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
-from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ETCD_TTL_S, MAX_INTEGER
+from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
-MAX_PUT_KEY_AND_VALUE_BYTES: Final = DEFAULT_MAX_REQUEST_BYTES - 128
-"""A key and its value of this combined size fit into a put under the default limit."""
+PUT_OVERHEAD_BYTES: Final = 128
+"""An upper bound of what a put counts against `max_request_bytes` besides its key and value."""
 MAX_KEYS_IN_WARNINGS: Final = 10
 """Maximum number of oversized keys that the warnings name."""
 LOST_LEASE_WARNING: Final = "is rewritten without its lease, which etcd has lost"
@@ -97,6 +97,38 @@ def read_etcd_file(
 def measure_etcd_file(file: BoltReader, max_state_bytes: int) -> EtcdFile:
     """Like `read_etcd_file`, without a lock and in little memory: the values keep only their size."""
     return _MachineBuilder(file, max_state_bytes, keeps_values=False).build(limits.FEATURE_LEVEL)
+
+
+def list_large_value_warnings(machine: Machine, max_request_bytes: int) -> list[str]:
+    """Name the keys whose present value a put under this limit cannot write."""
+    oversized_keys = sorted(
+        (key_bytes(key), len(value), put_bytes)
+        for key, record in machine.history.records.items()
+        if (put_bytes := len(value := record[VALUE] or b"") + len(key_bytes(key)) + PUT_OVERHEAD_BYTES)
+        > max_request_bytes
+    )
+    suffix = (
+        "can be read and deleted, but not rewritten unless `max_request_bytes` (etcd's `--max-request-bytes`) is "
+        "at least"
+    )
+    warnings = [
+        f"the value of key {quote_name(key)} has {value_bytes} bytes: it {suffix} {put_bytes}"
+        for key, value_bytes, put_bytes in oversized_keys[:MAX_KEYS_IN_WARNINGS]
+    ]
+    if other_sizes := [put_bytes for _, _, put_bytes in oversized_keys[MAX_KEYS_IN_WARNINGS:]]:
+        subject = "the value of 1 more key" if len(other_sizes) == 1 else f"the values of {len(other_sizes)} more keys"
+        warnings.append(f"{subject} {suffix} {max(other_sizes)}")
+    return warnings
+
+
+def shortened_key_hint(unsupported: Iterable[str]) -> str:
+    """A sentence to append to a message that lists these items; empty unless `quote_name` has shortened a key."""
+    if not any(text.startswith("key ") and "…" in text for text in unsupported):
+        return ""
+    return (
+        ". For a key that is shortened with …, `etcdctl get --prefix --keys-only` with the quoted part prints the "
+        "whole key, which `etcdctl del` needs"
+    )
 
 
 def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
@@ -154,7 +186,6 @@ class _MachineBuilder:
         )
         machine.history = self._read_history(compaction_revision)
         self._apply_etcd_compact_revision(etcd_compact_revision)
-        self._warn_about_large_values()
         accounts, leases = auth.read_accounts(file, self._unsupported_reasons), self._read_leases()
         self._warn_about_unusable_passwords(accounts)
         self._repair_reserved_and_leased_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
@@ -194,23 +225,6 @@ class _MachineBuilder:
                     f"cost of at most {MAX_BCRYPT_COST}; set a new password with `danube-raft user password set`"
                 )
 
-    def _warn_about_large_values(self) -> None:
-        oversized_keys = sorted(
-            (key_bytes(key), len(value))
-            for key, record in self._machine.history.records.items()
-            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > MAX_PUT_KEY_AND_VALUE_BYTES
-        )
-        warning_suffix = (
-            "can be read and deleted, but not rewritten unless `max_request_bytes` (etcd's `--max-request-bytes`) is "
-            f"raised above its default of {DEFAULT_MAX_REQUEST_BYTES}"
-        )
-        for key, size in oversized_keys[:MAX_KEYS_IN_WARNINGS]:
-            self._warnings.append(f"the value of key {quote_name(key)} has {size} bytes: it {warning_suffix}")
-        if len(oversized_keys) > MAX_KEYS_IN_WARNINGS:
-            self._warnings.append(
-                f"the values of {len(oversized_keys) - MAX_KEYS_IN_WARNINGS} more keys {warning_suffix}"
-            )
-
     def _read_history(self, compaction_revision: int) -> History:
         reader = RevisionReader(
             self._supplement.revision, dict(self._supplement.created_ms), self._max_state_bytes, self._keeps_values
@@ -221,7 +235,9 @@ class _MachineBuilder:
         ]
         self._unsupported_keys = frozenset(reader.unsupported_reasons)
         if skipped_count := reader.skipped_version_count - len(reader.unsupported_reasons):
-            self._warnings.append(f"the history lacks {skipped_count} past versions of oversized or reserved keys")
+            self._warnings.append(
+                f"the history lacks past versions of oversized or reserved keys: {skipped_count} in all"
+            )
         return history
 
     def _apply_etcd_compact_revision(self, etcd_compact_revision: int) -> None:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd_file.buckets import quote_name
+from danube_raft.etcd_file.reader import shortened_key_hint
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import next_version
@@ -42,7 +43,7 @@ from danube_raft.wire import local
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, HardState, Member, pack_configuration
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
 from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
 _TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot (--from)"
@@ -65,6 +66,10 @@ class SurvivingState(NamedTuple):
     warnings: tuple[str, ...] = ()
     continues_revisions: bool = False
     """Whether the new cluster continues at the revision of this state, with its history."""
+
+    def removal_hint(self) -> str:
+        """`shortened_key_hint` for the omissions."""
+        return shortened_key_hint(self.omissions)
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""
@@ -130,19 +135,24 @@ def _describe_permission(permission: Permission) -> str:
 
 
 def read_snapshot(
-    file: Path, bump_revision: bool = False, configured_quota_bytes: int = 0, max_state_bytes: int = MAX_INTEGER
+    file: Path,
+    bump_revision: bool = False,
+    configured_quota_bytes: int = 0,
+    max_state_bytes: int = MAX_INTEGER,
+    max_request_bytes: int = DEFAULT_MAX_REQUEST_BYTES,
 ) -> SurvivingState:
     """Read a snapshot of danube-raft or etcd.
 
     With `bump_revision`, etcd's revisions are not continued. `configured_quota_bytes` is the node's setting, which
-    becomes the quota for a file that etcd wrote. For `max_state_bytes` and errors, see `load_native_or_etcd_snapshot`.
+    becomes the quota for a file that etcd wrote. Values above its `max_request_bytes` cause warnings. For
+    `max_state_bytes` and errors, see `load_native_or_etcd_snapshot`.
     """
     snapshot = load_native_or_etcd_snapshot(file, max_state_bytes=max_state_bytes)
     if snapshot.is_from_etcd and configured_quota_bytes:
         snapshot.machine.stored_quota_bytes = configured_quota_bytes
     return _state_from_snapshot(snapshot)._replace(
         omissions=snapshot.unsupported,
-        warnings=snapshot.warnings,
+        warnings=snapshot.list_warnings(max_request_bytes),
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
     )
 

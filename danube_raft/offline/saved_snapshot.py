@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
 from danube_raft.etcd_file.bolt_reader import FILE_HEAD_BYTES, is_bolt_file
-from danube_raft.etcd_file.reader import read_etcd_file
+from danube_raft.etcd_file.reader import list_large_value_warnings, read_etcd_file
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
@@ -51,6 +51,12 @@ class LoadedSnapshot(NamedTuple):
     def is_from_etcd(self) -> bool:
         """Whether etcd wrote the file. A node writes the same format for `etcdctl snapshot save`."""
         return self.has_etcd_format and not self.meta.cluster_id
+
+    def list_warnings(self, max_request_bytes: int) -> tuple[str, ...]:
+        """`warnings`, and for etcd's format the values that a node with this limit cannot rewrite."""
+        if not self.has_etcd_format:
+            return self.warnings
+        return (*self.warnings, *list_large_value_warnings(self.machine, max_request_bytes))
 
     def time(self) -> StateTime:
         """The time of the last entry, as far as the content shows it. etcd records no time."""

@@ -11,8 +11,9 @@ from seeds import series
 
 from danube_raft.client.value import RAW
 from danube_raft.errors import RequestTooLarge
-from danube_raft.etcd_file.reader import MAX_PUT_KEY_AND_VALUE_BYTES
+from danube_raft.etcd_file.reader import PUT_OVERHEAD_BYTES
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd.calls import call, start_call
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_snapshot import ALL_KEYS, call_ok, run, running_etcd, running_node
@@ -89,12 +90,12 @@ def test_node_rejects_etcd_directory_and_suggests_valid_command(find_executable,
 
 
 def test_oversized_imported_value_is_readable_not_rewritable(find_executable, tmp_path):
-    values = {"/fits": bytes(MAX_PUT_KEY_AND_VALUE_BYTES - len("/fits")), "/large": bytes(1_900_000)}
+    values = {"/fits": bytes(DEFAULT_MAX_REQUEST_BYTES - PUT_OVERHEAD_BYTES - len("/fits")), "/large": bytes(1_900_000)}
     with running_etcd(find_executable, tmp_path / "etcd", options=["--max-request-bytes=4000000"]) as address:
         for key, value in values.items():
             call_ok(address, "KV/Put", {"key": key.encode(), "value": value})
         run(find_executable("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "db")
-    (warning,) = load_native_or_etcd_snapshot(tmp_path / "db").warnings
+    (warning,) = load_native_or_etcd_snapshot(tmp_path / "db").list_warnings(DEFAULT_MAX_REQUEST_BYTES)
     assert "'/large' has 1900000 bytes" in warning
     with running_node(tmp_path, tmp_path / "db") as (node, address), node.store(codec=RAW) as store:
         call_ok(address, "KV/Put", {"key": b"/fits", "value": values["/fits"]})

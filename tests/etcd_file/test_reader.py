@@ -13,9 +13,10 @@ from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, MAX_PUT_KEY_AND_VALUE_BYTES, read_etcd_file
+from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, PUT_OVERHEAD_BYTES, read_etcd_file, shortened_key_hint
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
+from danube_raft.offline.recover import read_snapshot
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
@@ -69,17 +70,20 @@ def test_unusable_password_hash_causes_warning(tmp_path):
 
 def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
     file = EditableFile(extract_real_file(tmp_path))
-    file.put(b"/fits", bytes(MAX_PUT_KEY_AND_VALUE_BYTES - len(b"/fits")))
+    file.put(b"/fits", bytes(DEFAULT_MAX_REQUEST_BYTES - PUT_OVERHEAD_BYTES - len(b"/fits")))
     file.put(b"/shrunk", bytes(DEFAULT_MAX_REQUEST_BYTES))
     file.put(b"/shrunk", b"1")
     for number in range(MAX_KEYS_IN_WARNINGS + 2):
         file.put(b"/large/%02d" % number, bytes(DEFAULT_MAX_REQUEST_BYTES))
     loaded = load_native_or_etcd_snapshot(file.save())
-    *key_warnings, summary_warning = [text for text in loaded.warnings if "not rewritten" in text]
+    *key_warnings, summary_warning = loaded.list_warnings(DEFAULT_MAX_REQUEST_BYTES)[len(loaded.warnings) :]
     assert [text.split("'")[1] for text in key_warnings] == [
         f"/large/{number:02}" for number in range(MAX_KEYS_IN_WARNINGS)
     ]
     assert "2 more keys" in summary_warning
+    required_bytes = int(summary_warning.rpartition(" ")[2])
+    assert read_snapshot(file.path, max_request_bytes=required_bytes).warnings == loaded.warnings
+    assert not any("not rewritten" in text for text in loaded.warnings)
     assert len(loaded.machine.history.records["/large/11"][1]) == DEFAULT_MAX_REQUEST_BYTES
 
 
@@ -171,7 +175,8 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
         "it is longer than 4097 bytes",
         "its name is not UTF-8 or is longer than 512 bytes",
     ]
-    assert "lacks 1 past versions" in loaded.warnings[-1]
+    assert "reserved keys: 1 in all" in loaded.warnings[-1]
+    assert [bool(shortened_key_hint([text])) for text in loaded.unsupported] == [True, False, False, False]
     assert loaded.machine.users.names() == ["alice", "cert", "root"]
     assert (loaded.machine.revision, len(loaded.machine.history.records)) == (16, 124)
     assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16

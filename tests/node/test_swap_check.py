@@ -5,11 +5,13 @@ import socket
 from dataclasses import replace
 
 import pytest
+from etcd_files import extract_real_file
 from etcd_raft_model import ClusterModel
 from other_user import as_user, needs_root, public_directory
 from ports import free_ports
 
 from danube_raft.config import MIB, Config
+from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.node import swap_check
 from danube_raft.node.bootstrap.conversion import forecast
 from danube_raft.node.swap_check import Findings, check_swap
@@ -40,6 +42,15 @@ def test_data_is_read_within_half_of_the_free_memory(etcd_dir, monkeypatch):
     (obstacle,) = check(etcd_dir).obstacles
     assert "cannot measure etcd's data within 200 MiB" in obstacle
     assert resource.getrlimit(resource.RLIMIT_DATA) == limits
+
+
+def test_values_are_compared_with_the_configured_request_limit(etcd_dir, tmp_path_factory, monkeypatch):
+    with extract_real_file(tmp_path_factory.mktemp("etcd")).open("rb") as file:
+        etcd_file = read_etcd_file(file.fileno())
+    monkeypatch.setattr(forecast, "measure_etcd_file", lambda *_: etcd_file)
+    for limit_bytes, has_warning in ((MIB, False), (100, True)):
+        warnings = check(etcd_dir, max_request_bytes=limit_bytes).warnings
+        assert any("not rewritten" in warning for warning in warnings) == has_warning
 
 
 @pytest.mark.parametrize(

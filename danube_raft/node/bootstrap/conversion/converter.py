@@ -15,7 +15,13 @@ from typing import NamedTuple
 from danube_raft import errors
 from danube_raft.config import MIB
 from danube_raft.errors import ConfigInvalid, DiskFull, Fatal, OutOfMemory
-from danube_raft.etcd_file.reader import NO_CHECKSUM_WARNING, EtcdFile, read_etcd_file
+from danube_raft.etcd_file.reader import (
+    NO_CHECKSUM_WARNING,
+    EtcdFile,
+    list_large_value_warnings,
+    read_etcd_file,
+    shortened_key_hint,
+)
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.bootstrap.conversion.job import DatabaseJob, ReportEvent, report_percent_read, serve_job
@@ -26,6 +32,7 @@ from danube_raft.offline.state_time import StateTime
 from danube_raft.storage.data_dir import SavedIdentity
 from danube_raft.storage.files import DISK, convert_os_errors, sync_directory
 from danube_raft.storage.recovery import LogPosition
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 
 MAX_LISTED_UNSUPPORTED_ITEMS = 10
 
@@ -49,6 +56,7 @@ class ConversionTask(NamedTuple):
     quota_bytes: int = 0
     database_path: str = ""
     store_path: str = ""
+    max_request_bytes: int = DEFAULT_MAX_REQUEST_BYTES
 
 
 class Converter(DatabaseJob):
@@ -69,9 +77,8 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
     machine = etcd_file.machine
     for error in list_serving_obstacles(task, etcd_file):
         raise error
-    for warning in etcd_file.warnings:
-        if warning != NO_CHECKSUM_WARNING:
-            report(WARNING, warning)
+    for warning in list_warnings(task, etcd_file):
+        report(WARNING, warning)
     report(PROGRESS, f"writing {len(machine.history.records)} keys")
     if quota_warning := apply_quota(task, machine):
         report(WARNING, quota_warning)
@@ -112,13 +119,20 @@ def apply_quota(task: ConversionTask, machine: Machine) -> str:
     )
 
 
+def list_warnings(task: ConversionTask, etcd_file: EtcdFile) -> list[str]:
+    """Return what the operator should know about the converted state."""
+    warnings = [warning for warning in etcd_file.warnings if warning != NO_CHECKSUM_WARNING]
+    return warnings + list_large_value_warnings(etcd_file.machine, task.max_request_bytes)
+
+
 def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterator[Fatal]:
     """Yield each reason why the state is incomplete, or why a member cannot serve it."""
     machine, unsupported = etcd_file.machine, etcd_file.unsupported
     if unsupported:
         yield ConfigInvalid(
             f"danube-raft cannot store {len(unsupported)} of etcd's items: "
-            f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. Remove them while etcd runs"
+            f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. "
+            f"Remove {'it' if len(unsupported) == 1 else 'them'} while etcd runs{shortened_key_hint(unsupported)}"
         )
     if machine.users.accounts.is_enabled and task.exposed_member_name:
         yield ConfigInvalid(

@@ -19,9 +19,14 @@ from danube_raft.errors import ConfigInvalid, Corrupt, Fatal, OutOfMemory
 from danube_raft.etcd_file.completeness import decide_completeness, find_unconvertible_state
 from danube_raft.etcd_file.live_reader import LiveBoltReader
 from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir
-from danube_raft.etcd_file.reader import LOST_LEASE_WARNING, NO_CHECKSUM_WARNING, measure_etcd_file
+from danube_raft.etcd_file.reader import LOST_LEASE_WARNING, measure_etcd_file
 from danube_raft.kv import limits
-from danube_raft.node.bootstrap.conversion.converter import ConversionTask, apply_quota, list_serving_obstacles
+from danube_raft.node.bootstrap.conversion.converter import (
+    ConversionTask,
+    apply_quota,
+    list_serving_obstacles,
+    list_warnings,
+)
 from danube_raft.node.bootstrap.conversion.handler import check_member_count, expected_members
 from danube_raft.node.bootstrap.conversion.phase import create_offer
 from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
@@ -82,6 +87,7 @@ def forecast_data(
         limits.FEATURE_LEVEL,
         config.quota_bytes,
         str(path),
+        max_request_bytes=config.max_request_bytes,
     )
     with _cap_memory() as cap_bytes, suppress(MemoryError):
         return _confirm(lambda: _measure(task, is_etcd_running), lambda it: not (is_etcd_running and it.obstacles))
@@ -106,8 +112,8 @@ def _measure(task: ConversionTask, is_etcd_running: bool) -> DataForecast:
     # A running etcd revokes leases between the reading of the keys and the reading of the leases.
     warnings = [
         warning
-        for warning in etcd_file.warnings
-        if warning != NO_CHECKSUM_WARNING and not (is_etcd_running and warning.endswith(LOST_LEASE_WARNING))
+        for warning in list_warnings(task, etcd_file)
+        if not (is_etcd_running and warning.endswith(LOST_LEASE_WARNING))
     ]
     summary = (
         f"{len(machine.history.records)} keys at revision {machine.revision} take {machine.quota_used_bytes // MIB} "

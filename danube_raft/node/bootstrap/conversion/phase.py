@@ -153,7 +153,7 @@ def _bootstrap(
 
     def start_converter(task: ConversionTask) -> Converter:
         task = task._replace(database_path=str(database_path), store_path=str(staging_dir.store_path))
-        return Converter(task._replace(quota_bytes=config.quota_bytes))
+        return Converter(task._replace(quota_bytes=config.quota_bytes, max_request_bytes=config.max_request_bytes))
 
     handler = ConversionBootstrap(
         config,
