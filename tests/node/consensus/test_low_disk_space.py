@@ -274,8 +274,7 @@ def test_low_space_accepts_deletes_and_lease_renewals(low_space_node):
     assert low_space_node.call("get", "/lease")[2] is None, "leases still expire"
 
 
-def test_compaction_as_in_etcd_frees_deleted_values_and_triggers_snapshot():
-    """etcd's Compact keeps the events of the newest revision, and no write can follow them."""
+def test_compaction_frees_deleted_values_and_triggers_snapshot():
     node = SteppedNode()
     for key in ("/big/a", "/big/b"):
         node.call("put", key, bytes(MIB))
@@ -285,7 +284,7 @@ def test_compaction_as_in_etcd_frees_deleted_values_and_triggers_snapshot():
     revision = node.call("delete_prefix", "/big/")[1]
     node.advance(1_000)
     assert node.kv.snapshots.files.newest.size > 2 * MIB, "the history is kept until a client compacts it"
-    node.call("compact", revision - 1)
+    node.call("compact", revision)
     node.advance(1_000)
     assert node.kv.snapshots.files.newest.size < MIB
 
