@@ -111,7 +111,7 @@ def test_failed_retention_and_corrupt_leftover_are_reported(tmp_path, monkeypatc
             del faults["complete_upload"]
             until(lambda: node.count_in_log("cannot delete old backups: .* still exists"), "retention to fail")
             failure_count = scrape_metrics(port)["backups_failed_total"]
-            assert "cannot delete old backups" in node.run(*doctor).stdout
+            until(lambda: "cannot delete old backups" in node.run(*doctor).stdout, "doctor to report the failure")
             until(lambda: scrape_metrics(port)["backups_failed_total"] > failure_count, "retention to fail again")
 
             faults.clear()
