@@ -55,7 +55,7 @@ PROTECTED_PREFIXES = ("/beside/", "/calm/", "/round", "/stored/")
 
 Without authentication, nothing else keeps the fuzzer from deleting their keys.
 """
-DISRUPTIVE_OPERATIONS = ("change_members", "change_etcd_members", "compact", "alarm", "auth_enable")
+DISRUPTIVE_OPERATIONS = ("change_members", "change_etcd_members", "compact", "alarm", "quota_set", "auth_enable")
 """Operations that disrupt other clients by design, and that any client may use without authentication."""
 
 
