@@ -67,6 +67,8 @@ class Nemesis:
         self._selected_fault_numbers = selected_fault_numbers
         self._trace = trace
         self._running = True
+        self.last_transfer_at = 0
+        """When the last leadership transfer is requested, which may be after `stop`."""
         self._leader_victim_chance = make_rng("leader share").choice((0.3, 0.6, 0.9))
         self._rng = make_rng("nothing yet")
 
@@ -346,7 +348,9 @@ class Nemesis:
         """Request one to three leadership transfers, each to a specific node or to the leader's choice."""
         targets = [self._rng.choice((0, *self._node_ids())) for _ in range(self._rng.randint(1, 3))]
         for target_id in targets:
-            self._schedule.after(self._draw_duration_us(2_000), self._request_transfer, target_id)
+            delay_us = self._draw_duration_us(2_000)
+            self.last_transfer_at = max(self.last_transfer_at, self._schedule.now + delay_us)
+            self._schedule.after(delay_us, self._request_transfer, target_id)
         return f"to {', '.join(str(target_id or 'any suitable node') for target_id in targets)}"
 
     def _request_transfer(self, target_id):

@@ -387,6 +387,9 @@ class Simulation:
             watcher.heal()
         # A disk that was measured just before is still reported as full.
         self.schedule.run_until(max(self.schedule.now, hung_until) + MAX_LOCAL_MESSAGE_LATENCY_MS * MS)
+        # A transfer that reaches its target just as the leader aborts it costs an election (seed 720025).
+        transfer_ms = self.settings.config.election_min_ms + 2 * self.settings.config.heartbeat_ms
+        self.schedule.run_until(max(self.schedule.now, self.nemesis.last_transfer_at + transfer_ms * MS))
         if self.settings.member_changes:
             # A node keeps retrying an operator's last request until it times out.
             self.schedule.run_until(self.schedule.now + 2 * REQUEST_TIMEOUT_MS * MS)
