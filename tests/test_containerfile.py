@@ -180,7 +180,9 @@ class Container(ClusterNode):
         settings.write_text(settings.read_text().replace("0.0.0.0", self.address))
         self._rebase_paths = image.rebase_paths
         self._has_pid_namespace = (
-            os.geteuid() == 0 and subprocess.run([*PID_NAMESPACE_COMMAND, "true"], check=False).returncode == 0
+            os.geteuid() == 0
+            and shutil.which(PID_NAMESPACE_COMMAND[0])
+            and subprocess.run([*PID_NAMESPACE_COMMAND, "true"], check=False).returncode == 0
         )
 
     def command(self, *arguments):
