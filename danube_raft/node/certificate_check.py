@@ -52,7 +52,7 @@ class CertificateObstacle(NamedTuple):
 def find_certificate_obstacles(
     config: Config, client_cert_file: str = "", *, has_peers: bool = True
 ) -> list[CertificateObstacle]:
-    """Check the node's certificates, and that of an etcd client, without its key. Only reads files.
+    """Check the node's certificates and an etcd client's, whose private key is not needed. Only reads files.
 
     `config.raft_address` must be the address that the other members dial. Without `has_peers`, no obstacle of a peer
     certificate is certain, because a single member makes no handshake.
