@@ -119,10 +119,10 @@ def _next_release():
         "scripts/record",
         description="Write the compatibility fixture of this version: its data directory, messages and public API.",
     )
-    parser.add_argument("release", help="version number of the upcoming release, such as 0.5.0")
+    parser.add_argument("release", help="version number of the upcoming release, such as 0.6.0")
     release = parser.parse_args().release
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", release):
-        parser.error(f"{release!r} is not a version number such as 0.5.0")
+        parser.error(f"{release!r} is not a version number such as 0.6.0")
     if release in released_versions():
         parser.error(f"{release} is released, so its fixture must not change: specify the next release")
     return FIXTURES_DIR / str(release)
