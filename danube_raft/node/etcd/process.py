@@ -7,7 +7,6 @@ import contextlib
 import gc
 import logging
 import os
-import resource
 import sys
 from functools import partial
 from typing import Any
@@ -28,6 +27,7 @@ from danube_raft.node.etcd.sockets import listen_on_urls
 from danube_raft.node.etcd.tls import Certificates, certificate_user
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
+from danube_raft.node.system.descriptors import max_etcd_connections, read_descriptor_limit
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     close_context,
@@ -95,7 +95,7 @@ class _EtcdProcess:
         self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
         ResponseMemory(self._node_link).configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
-        connections_max = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+        connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)

@@ -1,0 +1,28 @@
+"""How a process divides its limit on open files between its clients and its own work.
+
+Each process has a limit of its own: the etcd port uses the descriptors of the etcd process, and the client port those
+of the kv-server. Clients never get the last `RESERVED_DESCRIPTORS`, whatever `connections_max` says. They are for
+snapshots, certificates, probes and the connections between the node's processes.
+"""
+
+from __future__ import annotations
+
+import resource
+from typing import Final
+
+RESERVED_DESCRIPTORS: Final = 150
+"""As in etcd, so that a swap loses no clients. At most half of a low limit is reserved."""
+
+
+def read_descriptor_limit() -> int:
+    """Return this process's limit on open files. A node's child processes raise it to the hard limit."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def _leave_reserve(descriptor_limit: int, wanted_count: int) -> int:
+    return min(wanted_count, max(descriptor_limit - RESERVED_DESCRIPTORS, descriptor_limit // 2))
+
+
+def max_etcd_connections(descriptor_limit: int, connections_max: int = 0) -> int:
+    """Return how many clients the etcd port serves under a hard limit on open files and this setting."""
+    return _leave_reserve(descriptor_limit, connections_max or descriptor_limit)
