@@ -33,6 +33,10 @@ class KeyWanted(NamedTuple):
     """The Raft addresses of the nodes with which this node will share a key, sorted."""
     may_generate: bool
     """False if the node waits for the key of an existing cluster."""
+    cluster_id: int = 0
+    """0 unless the node is a member that has lost the key."""
+    extra_addresses: tuple[str, ...] = ()
+    """Where else the node looks for its cluster: further peer URLs, and the seeds of a member."""
 
 
 class CertificateRejected(NamedTuple):
@@ -53,6 +57,8 @@ class DeliverKey(NamedTuple):
     ticket: bytes
     key_file: str
     """The text of a key file, which has two keys during a rotation."""
+    cluster_id: int = 0
+    """0 while the sender bootstraps."""
 
 
 class TicketReply(NamedTuple):
@@ -64,10 +70,10 @@ class TicketReply(NamedTuple):
 DeliveryMessage: TypeAlias = KeyWanted | CertificateRejected | ConfirmNoKey | DeliverKey | TicketReply
 
 _FIELD_TYPES: dict[type[DeliveryMessage], tuple[type, ...]] = {
-    KeyWanted: (bytes, tuple, bool),
+    KeyWanted: (bytes, tuple, bool, int, tuple),
     CertificateRejected: (str,),
     ConfirmNoKey: (bytes,),
-    DeliverKey: (bytes, str),
+    DeliverKey: (bytes, str, int),
     TicketReply: (bool,),
 }
 _KINDS = tuple(_FIELD_TYPES)
@@ -89,6 +95,7 @@ def unpack(body: bytes) -> DeliveryMessage:
     message_type = _KINDS[kind]
     field_types = _FIELD_TYPES[message_type]
     del fields[len(field_types) :]
+    fields += map(message_type._field_defaults.get, message_type._fields[len(fields) :])
     codec.expect(
         tuple(map(type, fields)) == field_types
         and all(type(item) is str for field in fields if type(field) is tuple for item in field),

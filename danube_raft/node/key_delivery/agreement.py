@@ -45,12 +45,18 @@ class KeyAgreement:
         may_generate: bool,
         random_bytes: Callable[[int], bytes],
         member_urls: MemberUrls = (),
+        cluster_id: int = 0,
+        seeds: Iterable[str] = (),
     ) -> None:
         self.keys: tuple[ClusterKey, ...] = ()
         self._own_address = own_address
         self._random_bytes = random_bytes
         self._member_urls = [urls for urls in member_urls if len(urls) > 1]
-        self.greeting = KeyWanted(random_bytes(TICKET_BYTES), tuple(sorted({*addresses})), may_generate)
+        addresses = tuple(sorted({*addresses}))
+        other_addresses = (address for address in (*addresses, *seeds) if not is_same_address(address, own_address))
+        dial_addresses = {each for address in other_addresses for each in list_dial_addresses(address, member_urls)}
+        extra_addresses = tuple(sorted(dial_addresses.difference(addresses)))
+        self.greeting = KeyWanted(random_bytes(TICKET_BYTES), addresses, may_generate, cluster_id, extra_addresses)
 
     def handle_request(self, request: ConfirmNoKey | DeliverKey) -> TicketReply:
         """Serve a request of a verified node. Raises ConfigInvalid if a delivered key is malformed."""

@@ -19,12 +19,12 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from danube_raft.config import Config
-from danube_raft.config.addresses import certificate_name
+from danube_raft.config.addresses import certificate_name, is_loopback
 from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
 from danube_raft.config.x509 import (
     allows_client_authentication,
@@ -52,6 +52,7 @@ IO_TIMEOUT_S = 10.0
 MAX_REASON_CHARS = 500
 
 ExpectedMessage = TypeVar("ExpectedMessage", bound=DeliveryMessage)
+Result = TypeVar("Result")
 
 
 class ChannelFailed(Exception):
@@ -70,10 +71,16 @@ class ProbeReceived(OtherProtocol):
     """The other end only tests whether etcd is running."""
 
 
+class OwnCertificateRejected(ChannelFailed):
+    """This node's certificate has passed the handshake, but failed a later check of the other end."""
+
+
 class PeerChannel:
     """Sends and receives the messages of key delivery. Only `dial` and `accept` create it."""
 
-    def __init__(self, connection: TlsStream) -> None:
+    def __init__(self, connection: TlsStream, is_local: bool = False) -> None:
+        self.is_local = is_local
+        """Whether this end has dialed its own host."""
         self._connection = connection
 
     def send(self, message: DeliveryMessage) -> None:
@@ -83,7 +90,7 @@ class PeerChannel:
         """Receive one message. Raises ConnectionError if the other end has closed the connection."""
         message = key_delivery.unpack(self._read(int.from_bytes(self._read(key_delivery.LENGTH_BYTES))))
         if isinstance(message, CertificateRejected):
-            raise ChannelFailed(f"it rejects this node's certificate, {_make_printable(message.reason)}")
+            raise OwnCertificateRejected(f"it rejects this node's certificate, {_make_printable(message.reason)}")
         if not isinstance(message, expected_types):
             raise Malformed(f"{type(message).__name__} is unexpected")
         return message
@@ -95,22 +102,45 @@ class PeerChannel:
         return data
 
 
-def connect(address: str) -> socket.socket:
-    """Open a TCP connection to a Raft address. Raises NotListening."""
+def connect(address: str, source_host: str = "") -> socket.socket:
+    """Open a TCP connection to a Raft address. By default, the kernel selects the source. Raises NotListening."""
     try:
         host, port = parse_host(address), int(address.rpartition(":")[2])
-        connection = socket.create_connection((resolvable_host(host), port), CONNECT_TIMEOUT_S)
+        source = (resolvable_host(source_host), 0) if source_host else None
+        connection = socket.create_connection((resolvable_host(host), port), CONNECT_TIMEOUT_S, source)
     except (OSError, ValueError) as error:
         raise NotListening(f"cannot connect ({getattr(error, 'strerror', None) or error})") from None
     connection.settimeout(IO_TIMEOUT_S)
     return connection
 
 
+def is_local_connection(connection: socket.socket) -> bool:
+    """Whether both ends are on this host. Raises OSError."""
+    ip = connection.getpeername()[0]
+    return is_loopback(ip) or bool(ip == connection.getsockname()[0])
+
+
+def run_exchange(config: Config, address: str, exchange: Callable[[PeerChannel], Result]) -> Result:
+    """Dial a node without a key, and call `exchange`. Raises ChannelFailed.
+
+    On a host with several addresses, the kernel may select a source that the certificate does not name. After a
+    rejection, the node therefore dials from its advertised address, as etcd does with the gate `SetMemberLocalAddr`.
+    """
+    try:
+        with dial(config, address) as channel:
+            return exchange(channel)
+    except OwnCertificateRejected:
+        with suppress(NotListening), dial(config, address, parse_host(config.raft_address)) as channel:
+            return exchange(channel)
+        raise
+
+
 @contextmanager
-def dial(config: Config, address: str) -> Iterator[PeerChannel]:
+def dial(config: Config, address: str, source_host: str = "") -> Iterator[PeerChannel]:
     """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
-    with _convert_errors(), connect(address) as tcp_connection:
+    with _convert_errors(), connect(address, source_host) as tcp_connection:
         host, listener_ip = certificate_name(address), tcp_connection.getpeername()[0]
+        is_local = is_local_connection(tcp_connection)
         connection = outer = TlsStream(
             tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S
         )
@@ -124,7 +154,7 @@ def dial(config: Config, address: str) -> Iterator[PeerChannel]:
                 client_rejection = _describe_missing_client_purpose(outer)
             server_rejection = describe_host_mismatch(outer.session, host) or describe_rejection(config, outer.session)
             _reject_if_any(connection, server_rejection or client_rejection)
-        yield PeerChannel(connection)
+        yield PeerChannel(connection, is_local)
 
 
 @contextmanager

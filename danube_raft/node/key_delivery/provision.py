@@ -13,10 +13,12 @@ join delivers nothing until then, because the cluster may not have added its oth
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty, list_dial_addresses
+from danube_raft.errors import Fatal
 from danube_raft.node.certificate_check import check_certificates
 from danube_raft.node.key_delivery.log import log
 from danube_raft.node.key_delivery.receiver import await_cluster_keys
@@ -62,6 +64,7 @@ def start_key_delivery(
         stop_descriptors,
         may_generate=may_generate,
         member_urls=member_urls,
+        cluster_id=identity.cluster_id,
         on_wait=on_wait,
     )
     if not keys:
@@ -69,8 +72,19 @@ def start_key_delivery(
     other_addresses = [address for address in addresses if may_generate and address != config.raft_address]
     first_recipients = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
     return KeySender(
-        config, keys, lambda: first_recipients if (recipients := list_recipients()) is None else recipients
+        config,
+        keys,
+        lambda: first_recipients if (recipients := list_recipients()) is None else recipients,
+        lambda: identity.cluster_id or _read_cluster_id(data_dir),
     )
+
+
+def _read_cluster_id(data_dir: DataDir) -> int:
+    """Return the cluster that the node has joined since its start; 0 if that is unknown."""
+    with suppress(Fatal, OSError):
+        if identity := data_dir.read_identity():
+            return identity.cluster_id
+    return 0
 
 
 def _list_member_addresses(config: Config, members: tuple[Member, ...], identity: SavedIdentity) -> tuple[str, ...]:

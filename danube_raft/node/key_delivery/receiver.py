@@ -28,16 +28,18 @@ from danube_raft.node.key_delivery.channel import (
     ChannelFailed,
     NotListening,
     OtherProtocol,
+    PeerChannel,
     ProbeReceived,
     accept,
-    dial,
+    run_exchange,
 )
+from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
-from danube_raft.wire.credentials import ClusterKey
+from danube_raft.wire.credentials import ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
 
 ATTEMPT_INTERVAL_S = 0.5
@@ -55,6 +57,7 @@ def await_cluster_keys(
     *,
     may_generate: bool = True,
     member_urls: MemberUrls = (),
+    cluster_id: int = 0,
     on_wait: Callable[[str], None] = lambda _: None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
@@ -64,7 +67,11 @@ def await_cluster_keys(
     """
     if keys := read_delivered_keys(directory):
         return keys
-    receiver = _KeyReceiver(config, tuple(addresses) or (config.raft_address,), may_generate, member_urls)
+    addresses = tuple(addresses) or (config.raft_address,)
+    agreement = KeyAgreement(
+        config.raft_address, addresses, may_generate, secrets.token_bytes, member_urls, cluster_id, config.seed_nodes
+    )
+    receiver = _KeyReceiver(config, agreement)
     wait_log = new_limited_log()
     with ExitStack() as exit_stack:
         selector = exit_stack.enter_context(selectors.PollSelector())
@@ -101,8 +108,8 @@ def _listen(address: str) -> socket.socket:
 class _KeyReceiver:
     """The threads that drive a `KeyAgreement`."""
 
-    def __init__(self, config: Config, addresses: tuple[str, ...], may_generate: bool, member_urls: MemberUrls) -> None:
-        self.agreement = KeyAgreement(config.raft_address, addresses, may_generate, secrets.token_bytes, member_urls)
+    def __init__(self, config: Config, agreement: KeyAgreement) -> None:
+        self.agreement = agreement
         self.wait_reason = ""
         self.key_origin = "generated the cluster key"
         self._config = config
@@ -174,11 +181,21 @@ class _KeyReceiver:
         with accept(self._config, connection, source_ip) as channel, suppress(ConnectionError):
             channel.send(self.agreement.greeting)
             request = cast("ConfirmNoKey | DeliverKey", channel.receive(ConfirmNoKey, DeliverKey))
+            if isinstance(request, DeliverKey) and not self._is_awaited(request, source_ip):
+                channel.send(TicketReply(False))
+                return
             with self._lock:
                 reply = self.agreement.handle_request(request)
                 if reply.accepted and isinstance(request, DeliverKey):
                     self.key_origin = f"received the cluster key from {source_ip}"
             channel.send(reply)
+
+    def _is_awaited(self, delivery: DeliverKey, source_ip: str) -> bool:
+        keys, greeting = parse_keys(delivery.key_file, ClusterKey, "the delivered text"), self.agreement.greeting
+        if mismatch := describe_cluster_mismatch(self._config, greeting, keys, delivery.cluster_id, is_sender=False):
+            failure = f"rejected a cluster key from {source_ip}: {mismatch}"
+            self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
+        return not mismatch
 
     # ---------------------------------------------------------------- connections to other nodes
 
@@ -202,13 +219,15 @@ class _KeyReceiver:
         return ""
 
     def _exchange(self, address: str, request: ConfirmNoKey | None) -> DeliveryMessage | str:
+        def send_request(channel: PeerChannel) -> DeliveryMessage:
+            greeting = channel.receive(KeyWanted)
+            if request is None:
+                return greeting
+            channel.send(request)
+            return channel.receive(TicketReply)
+
         try:
-            with dial(self._config, address) as channel:
-                greeting = channel.receive(KeyWanted)
-                if request is None:
-                    return greeting
-                channel.send(request)
-                return channel.receive(TicketReply)
+            return run_exchange(self._config, address, send_request)
         except NotListening as error:
             return str(error)
         except ChannelFailed as error:

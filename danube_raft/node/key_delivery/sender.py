@@ -16,7 +16,8 @@ from pathlib import Path
 
 from danube_raft.config import Config, is_same_address
 from danube_raft.config.x509 import earliest_expiry
-from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, dial
+from danube_raft.node.key_delivery.channel import ChannelFailed, NotListening, OtherProtocol, PeerChannel, run_exchange
+from danube_raft.node.key_delivery.cluster_match import describe_cluster_mismatch
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
 from danube_raft.node.key_delivery.log import log, new_limited_log
 from danube_raft.node.transport.loop import monotonic_ms
@@ -29,15 +30,20 @@ EXPIRY_CHECK_INTERVAL_S = 10.0
 
 
 class KeySender:
-    """Delivers `keys` in the background until it is closed. `list_recipients` is called from another thread."""
+    """Delivers `keys` in the background until it is closed. Both callbacks are called from other threads."""
 
     def __init__(
-        self, config: Config, keys: tuple[ClusterKey, ...], list_recipients: Callable[[], Iterable[str]]
+        self,
+        config: Config,
+        keys: tuple[ClusterKey, ...],
+        list_recipients: Callable[[], Iterable[str]],
+        read_cluster_id: Callable[[], int],
     ) -> None:
         self.keys = keys
         self._config = config
         self._key_file = encode_key_file(keys)
         self._list_recipients = list_recipients
+        self._read_cluster_id = read_cluster_id
         self._failure_log = new_limited_log()
         self._last_cause_by_address: dict[str, str] = {}
         self._failure_by_address: dict[str, str] = {}
@@ -104,10 +110,8 @@ class KeySender:
     def _deliver(self, address: str) -> str:
         """Make one attempt. Returns the cause of a failure that needs an operator."""
         try:
-            with dial(self._config, address) as channel:
-                channel.send(DeliverKey(channel.receive(KeyWanted).ticket, self._key_file))
-                if channel.receive(TicketReply).accepted:
-                    log.info("delivered the cluster key to %s", address)
+            if run_exchange(self._config, address, self._offer_key):
+                log.info("delivered the cluster key to %s", address)
         except NotListening:
             pass
         except OtherProtocol as error:
@@ -118,3 +122,13 @@ class KeySender:
         except ChannelFailed as error:
             return str(error)
         return ""
+
+    def _offer_key(self, channel: PeerChannel) -> bool:
+        """Return whether the recipient has accepted the key. Raises ChannelFailed if it waits for another key."""
+        greeting, cluster_id = channel.receive(KeyWanted), self._read_cluster_id()
+        if mismatch := describe_cluster_mismatch(
+            self._config, greeting, self.keys, cluster_id, is_sender=True, is_local=channel.is_local
+        ):
+            raise ChannelFailed(mismatch)
+        channel.send(DeliverKey(greeting.ticket, self._key_file, cluster_id))
+        return channel.receive(TicketReply).accepted

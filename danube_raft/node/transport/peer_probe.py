@@ -134,8 +134,11 @@ class ProbeSocket:
         retry_on_eintr(self.socket.disconnect, f"tcp://{self._connections.pop(address)[0]}")
 
 
-def probe_seeds(config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:
-    """Probe all seeds concurrently, for a command-line tool. Returns the replies that arrive in time, by address."""
+def probe_seeds(
+    config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int, *, needs_all: bool = True
+) -> dict[str, peer.NodeInfo]:
+    """Probe all seeds concurrently. Returns by address the replies that arrive in time, or only the first."""
+    reply_count = len(config.seed_nodes if needs_all else config.seed_nodes[:1])
     context = open_context()
     probe_socket = ProbeSocket(context, config, Counter(), cluster_keys)
     replies: dict[str, peer.NodeInfo] = {}
@@ -143,7 +146,7 @@ def probe_seeds(config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: i
         header = peer.Header(0, 0, 0, 0, 0)
         probe_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
         deadline = time.monotonic() + wait_ms / 1000
-        while len(replies) < len(config.seed_nodes) and (remaining_s := deadline - time.monotonic()) > 0:
+        while len(replies) < reply_count and (remaining_s := deadline - time.monotonic()) > 0:
             probe_socket.socket.poll(int(remaining_s * 1000) + 1)
             for reply in probe_socket.receive() or ():
                 if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):

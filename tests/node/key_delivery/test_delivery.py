@@ -16,11 +16,12 @@ from peer_ca import EXPIRED, FUTURE, PeerCa
 from ports import free_ports
 from real_node import WAIT_S, embedded_node, until
 
+from danube_raft import Node
 from danube_raft.config import Config
 from danube_raft.config.checks import validate_config
 from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.key_delivery import channel, receiver, sender
+from danube_raft.node.key_delivery import channel, cluster_match, receiver, sender
 from danube_raft.node.key_delivery.log import new_limited_log
 from danube_raft.storage import files
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
@@ -28,6 +29,7 @@ from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import ClusterKey
 
+CLUSTER_ID = 7
 KEYS = (ClusterKey(b"s" * 32, b"a" * 32), ClusterKey(b"n" * 32, b"a" * 32))
 
 
@@ -87,7 +89,7 @@ def _fast_retries(monkeypatch, caplog):
 
 
 @contextmanager
-def waiting_node(directory, settings, addresses=(), **options):
+def waiting_node(directory, settings, addresses=(), cluster_id=CLUSTER_ID, **options):
     """Run a receiver. Yields its address and the future of its keys."""
     (port,) = free_ports(1)
     config = Config(raft_listen=f"127.0.0.1:{port}", **settings)
@@ -96,12 +98,14 @@ def waiting_node(directory, settings, addresses=(), **options):
         arguments = (config, directory, addresses, (stop_reader.fileno(),))
         yield (
             config.raft_address,
-            executor.submit(receiver.await_cluster_keys, *arguments, may_generate=False, **options),
+            executor.submit(
+                receiver.await_cluster_keys, *arguments, may_generate=False, cluster_id=cluster_id, **options
+            ),
         )
 
 
-def sending_node(settings, *addresses):
-    return closing(sender.KeySender(Config(**settings), KEYS, lambda: addresses))
+def sending_node(settings, *addresses, keys=KEYS):
+    return closing(sender.KeySender(Config(**settings), keys, lambda: addresses, lambda: CLUSTER_ID))
 
 
 def connect(address):
@@ -142,6 +146,60 @@ def test_acceptable_certificates_deliver_the_keys(tmp_path, certificates, sender
     ):
         assert keys.result(WAIT_S) == KEYS
     assert read_delivered_keys(tmp_path) == KEYS
+
+
+def test_sender_dials_from_the_address_in_its_certificate(tmp_path, certificates):
+    settings = certificates["wrong host"] | {"raft_listen": "127.0.0.99:1"}
+    with waiting_node(tmp_path, certificates["good"]) as (address, keys), sending_node(settings, address):
+        assert keys.result(WAIT_S) == KEYS
+
+
+@pytest.fixture
+def member(tmp_path_factory):
+    """The Raft port and the keys of a running node."""
+    directory, (port,) = tmp_path_factory.mktemp("member"), free_ports(1)
+    settings = {"raft_listen": f"127.0.0.1:{port}", "client_listen": "local", "raft_auto_tls": True}
+    with Node(data_dir=str(directory), threads=True, **settings):
+        yield port, read_delivered_keys(directory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old_end", [sender, receiver], ids=["old sender", "old receiver"])
+@pytest.mark.parametrize(("name", "cluster_id"), [("auto", 0), ("good", 0), ("good", CLUSTER_ID + 1)])
+def test_either_end_keeps_the_key_from_another_cluster(
+    tmp_path, certificates, member, monkeypatch, caplog, old_end, name, cluster_id
+):
+    monkeypatch.setattr(cluster_match, "PROBE_TIMEOUT_MS", 50)
+    monkeypatch.setattr(old_end, "describe_cluster_mismatch", lambda *_, **__: "")
+    with (
+        waiting_node(tmp_path, certificates[name], [f"127.0.0.1:{member[0]}"], cluster_id) as (address, keys),
+        sending_node(certificates[name], address),
+    ):
+        cause = "belongs to cluster 8" if cluster_id else "seems to wait for another cluster"
+        until(lambda: keys.done() or cause in caplog.text, "the outcome")
+    assert keys.result() == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["address", "alias", "second URL", "seed"])
+def test_node_that_lists_any_running_member_receives_the_key(tmp_path, member, route):
+    (port, member_keys), settings = member, {"raft_auto_tls": True}
+    live, dead = f"127.0.0.1:{port}", f"127.0.0.1:{free_ports(1)[0]}"
+    addresses = {"address": [dead, live], "alias": [f"localhost:{port}"]}.get(route, [dead])
+    urls = [[f"https://{dead}", f"https://{live}"]] if route == "second URL" else ()
+    seeds = {"seed_nodes": (live,)} if route == "seed" else {}
+    with (
+        waiting_node(tmp_path, settings | seeds, addresses, 0, member_urls=urls) as (address, keys),
+        sending_node(settings, address, keys=member_keys),
+    ):
+        assert keys.result(WAIT_S) == member_keys
+
+
+def test_loopback_address_of_another_host_names_no_member(member):
+    config = Config(raft_listen=f"127.0.0.1:{member[0]}")
+    arguments = (config, key_delivery.KeyWanted(b"t", (config.raft_address, "", "no\naddress:1"), True), member[1], 0)
+    assert not cluster_match.describe_cluster_mismatch(*arguments, is_sender=True)
+    assert "nodes ()" in cluster_match.describe_cluster_mismatch(*arguments, is_sender=True, is_local=False)
 
 
 def test_revoked_serial_number_of_the_root_rejects_no_other_node(tmp_path):
@@ -414,10 +472,10 @@ def test_revocation_list_is_read_completely_or_rejected(certificates, tmp_path):
 @pytest.mark.parametrize(
     ("message", "golden_hex"),
     [
-        (key_delivery.KeyWanted(b"t", ("a:1",), True), "000b9400c4017491a3613a31c3"),
+        (key_delivery.KeyWanted(b"t", ("a:1",), True, 7, ("b:1",)), "00119600c4017491a3613a31c30791a3623a31"),
         (key_delivery.CertificateRejected("r"), "00049201a172"),
         (key_delivery.ConfirmNoKey(b"t"), "00059202c40174"),
-        (key_delivery.DeliverKey(b"t", "k"), "00079303c40174a16b"),
+        (key_delivery.DeliverKey(b"t", "k", 7), "00089403c40174a16b07"),
         (key_delivery.TicketReply(True), "00039204c3"),
     ],
 )
@@ -429,3 +487,10 @@ def test_messages_have_stable_bytes_and_survive_fuzzing(message, golden_hex):
     for data in mutations(body, 1):
         with suppress(Malformed):
             assert isinstance(key_delivery.unpack(data), key_delivery.DeliveryMessage), data
+
+
+def test_messages_of_earlier_releases_name_no_cluster():
+    assert key_delivery.unpack(bytes.fromhex("9400c4017491a3613a31c3")) == (b"t", ("a:1",), True, 0, ())
+    assert key_delivery.unpack(bytes.fromhex("9303c40174a16b")) == (b"t", "k", 0)
+    with pytest.raises(Malformed):
+        key_delivery.unpack(bytes.fromhex("9203c40174"))
