@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from danube_raft.node.system.descriptors import max_client_port_descriptors
+
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
 WARNING_FRACTION = 0.8
 """Using more than this fraction of a limit is a warning."""
 CONNECTION_LIMIT_ADVICE = (
-    "find the client that leaks connections (`ss -tnp`), or raise the limit: connections_max, which defaults to half "
-    "of the limit on open files (LimitNOFILE=)"
+    "find the client that leaks connections (`ss -tnp`), or raise the limit on open files (LimitNOFILE=), and "
+    "connections_max if it is set"
 )
 
 
@@ -24,7 +26,7 @@ def check_file_descriptors(survey: Survey) -> list[Finding]:
     findings, usages = [], []
     for node in survey.nodes_with_diagnostics:
         descriptor_count, descriptors_max = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
-        limit = min(node.diagnostics.get("connections_max") or descriptors_max // 2, descriptors_max)
+        limit = max_client_port_descriptors(descriptors_max, node.diagnostics.get("connections_max", 0))
         usages.append((descriptor_count, descriptors_max))
         text = f"{node.name} has {descriptor_count:,} open file descriptors, and rejects new clients at {limit:,}"
         findings += _check_limit(descriptor_count, limit, text)

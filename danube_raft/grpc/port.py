@@ -57,7 +57,7 @@ class HttpConnection(asyncio.Protocol):
         self._input_backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._protocol: Http1 | Http2 | None = None
-        self._opened_at = self._writing_paused_at = 0.0
+        self.opened_at = self._writing_paused_at = 0.0
         self._is_writing_paused = False
 
     # ---------------------------------------------------------------- called by asyncio
@@ -65,7 +65,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._opened_at = self._writing_paused_at = self._loop.time()
+        self.opened_at = self._writing_paused_at = self._loop.time()
         self._port.add_connection(self)
         _configure_socket(transport.get_extra_info("socket"))
         self._is_admitted = self._port.check_certificate(transport)
@@ -196,7 +196,7 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(self._protocol, Http2):
             self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
-        has_preface_timed_out = not has_received_opening and now - self._opened_at > limits.PREFACE_TIMEOUT_S
+        has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
         if has_preface_timed_out or (
             self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
         ):
@@ -206,6 +206,12 @@ class HttpConnection(asyncio.Protocol):
         """Start draining the connection. Returns whether it is idle and can be closed."""
         if isinstance(self._protocol, Http2):
             self._protocol.drain()
+        return self.is_idle
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in flight."""
+        if isinstance(self._protocol, Http2):
             return not self._protocol.streams
         return self._protocol is None or self._protocol.is_idle
 
@@ -232,11 +238,15 @@ class GrpcPort:
         connections_max: int,
         certificate_user: Callable[[ssl.SSLObject | None], str | None] = lambda _: None,
         describe_rejection: Callable[[ssl.SSLObject], str] = lambda _: "",
+        *,
+        evicts_idle: bool = False,
     ) -> None:
         """`certificate_user` extracts the user name from a client certificate.
 
         `describe_rejection` returns why a client certificate that OpenSSL has verified is rejected, or an empty string.
+        With `evicts_idle`, a full port closes its oldest idle connection in favor of a new one.
         """
+        self._evicts_idle = evicts_idle
         self._describe_rejection = describe_rejection
         self._serve = serve
         self.certificate_user = certificate_user
@@ -286,7 +296,15 @@ class GrpcPort:
             )
         return not reason
 
+    def _evict_idle_connection(self) -> None:
+        if idle_connections := [connection for connection in self.connections if connection.is_idle]:
+            oldest = min(idle_connections, key=lambda connection: connection.opened_at)
+            oldest.abort()
+            self.connections.remove(oldest)
+
     def _has_capacity(self) -> bool:
+        if self._evicts_idle and self.connection_count >= self.connections_max:
+            self._evict_idle_connection()
         has_capacity = self.connection_count < self.connections_max
         self._rejected_connection_count += not has_capacity
         return has_capacity

@@ -31,7 +31,7 @@ from danube_raft.node.handler import (
 )
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
-from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, etcd_address
+from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.wire.local import ProgressReport
@@ -115,10 +115,13 @@ def build_handler(
         connection_limit,
         lambda key: handler.is_trusted_key(port.key_of_connection(key)),
     )
-    etcd_ipc_address = etcd_address(boot.socket_dir) if runs_in_own_process and boot.config.etcd_listen else ""
-    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, etcd_ipc_address)
+    internal_address = internal_client_address(boot.socket_dir) if runs_in_own_process else ""
+    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, internal_address)
     endpoints[CLIENTS] = port
-    endpoints[ConnectionCounter.NAME] = ConnectionCounter(listener_zmq_context, port.socket, counters)
+    # In threads, the descriptors belong to the application.
+    endpoints[ConnectionCounter.NAME] = ConnectionCounter(
+        listener_zmq_context, port, counters, closes_excess=runs_in_own_process
+    )
     return handler
 
 

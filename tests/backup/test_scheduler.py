@@ -1,8 +1,10 @@
-"""The scheduler without the backup lease. The node, the worker process and the clock are fakes."""
+"""The scheduler without the backup lease, and after a bug. The node, the worker process and the clock are fakes."""
 
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, Overloaded
@@ -15,7 +17,6 @@ def test_members_without_lease_start_in_different_seconds(monkeypatch, error_typ
     start_times, members = [], [{"node_id": node_id} for node_id in (30, 10, 20)]
     clock = SimpleNamespace(time=lambda: clock.now, monotonic=lambda: clock.now)
     monkeypatch.setattr(backups, "time", clock)
-    monkeypatch.setattr(backups, "LoopbackClient", lambda _: None)
 
     class Scheduler(backups.BackupScheduler):
         def _run(self):
@@ -39,3 +40,14 @@ def test_members_without_lease_start_in_different_seconds(monkeypatch, error_typ
         scheduler._closing = SimpleNamespace(wait=lambda delay_s: setattr(clock, "now", clock.now + delay_s))
         scheduler._back_up_if_due()
     assert start_times == [9_000_002, 9_000_000, 9_000_001]
+
+
+def test_unexpected_exception_is_reported_and_retried(monkeypatch, caplog):
+    monkeypatch.setattr(backups, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(backups, "RETRY_DELAY_S", 0.001)
+    monkeypatch.setattr(backups.BackupScheduler, "_call_worker", lambda *_: {}["row"])
+    view = SimpleNamespace(backup={}, report=lambda _: {"serves": True})
+    with closing(backups.BackupScheduler(Config(backup_dir="."), view)) as scheduler:
+        until(lambda: view.backup["backups_failed"] > 1 or not scheduler._thread.is_alive(), "a retry")
+    assert view.backup["backup_error"] == "unexpected KeyError: 'row'"
+    assert caplog.text.count("Traceback") > 1

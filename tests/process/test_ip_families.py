@@ -15,7 +15,7 @@ from warm_cli import forking_commands
 
 from danube_raft import MetadataStore
 from danube_raft.net import bind_tcp_socket
-from danube_raft.node.transport.client_port import local_address, resolve_listen_address
+from danube_raft.node.transport.client_port import resolve_listen_address
 
 pytestmark = pytest.mark.process
 
@@ -31,7 +31,6 @@ def test_ipv6_wildcard_falls_back_if_the_kernel_lacks_ipv6(monkeypatch):
 
     monkeypatch.setattr(socket, "socket", Ipv4OnlySocket)
     assert resolve_listen_address("[::]:7750") == "0.0.0.0:7750"
-    assert local_address("[::]:7750") == "127.0.0.1:7750"
     with bind_tcp_socket("[::]", 0) as bound_socket:
         assert bound_socket.family == socket.AF_INET
 

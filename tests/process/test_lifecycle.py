@@ -72,7 +72,7 @@ def test_stopped_node_exits_promptly_and_cleans_up(tmp_path):
     with RealNode(tmp_path / "data") as node:
         with node.store() as store:
             store.put("/a", 1)
-        assert len(socket_files(node)) == 5
+        assert len(socket_files(node)) == 6
         code, elapsed_s = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
         assert is_within_limit(elapsed_s, 3)

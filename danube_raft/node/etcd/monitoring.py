@@ -11,8 +11,9 @@ from danube_raft.node.etcd.gateway import respond_error
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
 from danube_raft.node.etcd.service import Client
 
-MAX_MONITORING_CONNECTIONS: Final = 256
-"""A limit of its own, so that a liveness probe passes when clients have exhausted `connections_max`."""
+MAX_MONITORING_CONNECTIONS: Final = 48
+"""A limit of its own, so that a liveness probe passes when clients have exhausted `connections_max`. These
+connections use the process's reserved descriptors, and a new connection replaces the oldest idle one."""
 
 
 def serve_monitoring(

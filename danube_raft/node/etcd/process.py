@@ -8,6 +8,7 @@ import gc
 import logging
 import os
 import sys
+from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
@@ -31,7 +32,7 @@ from danube_raft.node.system.descriptors import max_etcd_connections, read_descr
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     close_context,
-    etcd_address,
+    internal_client_address,
     ipc_address,
     open_context,
 )
@@ -79,6 +80,19 @@ def _handle_callback_error(loop: asyncio.AbstractEventLoop, context: dict[str, A
     loop.default_exception_handler(context)
 
 
+def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Start a background task. asyncio would report its failure only when it frees the task, at the exit."""
+    task = asyncio.create_task(coroutine, name=coroutine.__name__)
+    task.add_done_callback(_log_task_failure)
+    return task
+
+
+def _log_task_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        exit_if_out_of_memory(error)
+        log.critical("task %s was terminated by %s: %s", task.get_name(), type(error).__name__, error, exc_info=error)
+
+
 async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
     asyncio.get_running_loop().set_exception_handler(_handle_callback_error)
     await _EtcdProcess(boot, supervisor_edge).run()
@@ -92,7 +106,7 @@ class _EtcdProcess:
         self._config = boot.config
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
-        self._node_link = NodeLink(boot.config, etcd_address(boot.socket_dir), boot.keys)
+        self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
         ResponseMemory(self._node_link).configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
@@ -100,7 +114,11 @@ class _EtcdProcess:
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
         self._monitoring_port = GrpcPort(
-            self._router.serve_only_monitoring, MAX_MONITORING_CONNECTIONS, find_user, describe_rejection
+            self._router.serve_only_monitoring,
+            MAX_MONITORING_CONNECTIONS,
+            find_user,
+            describe_rejection,
+            evicts_idle=True,
         )
         self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
@@ -110,16 +128,16 @@ class _EtcdProcess:
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self._stop_event.set)
-        report_task = loop.create_task(self._report_to_supervisor())
-        reload_task = loop.create_task(self._reload_certificates())
-        auth_task = loop.create_task(self._poll_auth_enabled())
+        report_task = _start_task(self._report_to_supervisor())
+        reload_task = _start_task(self._reload_certificates())
+        auth_task = _start_task(self._poll_auth_enabled())
         self._exit_stack.callback(auth_task.cancel)
         try:
             await self._listen_for_monitoring()
             if await self._wait_until_servable():
                 urls = await self._listen_for_clients()
-                self._exit_stack.callback(loop.create_task(self._log_when_serving(urls)).cancel)
-                self._exit_stack.callback(loop.create_task(self._refresh_header_ids()).cancel)
+                self._exit_stack.callback(_start_task(self._log_when_serving(urls)).cancel)
+                self._exit_stack.callback(_start_task(self._refresh_header_ids()).cancel)
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
                 LeaderPoll(self._node_link, self._on_leader_poll).query_leader()
                 await self._stop_event.wait()

@@ -23,7 +23,12 @@ from danube_raft.node.system.child_process import read_request
 
 async def _serve(config: Config) -> None:
     certificates, stop_event = Certificates(config), asyncio.Event()
-    port = GrpcPort(serve_monitoring, MAX_MONITORING_CONNECTIONS, describe_rejection=certificates.describe_rejection)
+    port = GrpcPort(
+        serve_monitoring,
+        MAX_MONITORING_CONNECTIONS,
+        describe_rejection=certificates.describe_rejection,
+        evicts_idle=True,
+    )
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), stop_event.set)
     with ExitStack() as exit_stack:
         await listen_on_urls(

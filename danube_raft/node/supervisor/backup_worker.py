@@ -53,7 +53,9 @@ class BackupWorker:
         if process is None:
             return
         for pipe in filter(None, (process.stdin, process.stdout)):
-            pipe.close()
+            # Closing flushes a request that a terminated process has not read.
+            with suppress(OSError):
+                pipe.close()
         with suppress(subprocess.TimeoutExpired):
             process.wait(EXIT_WAIT_S)
         process.kill()

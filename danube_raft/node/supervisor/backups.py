@@ -9,6 +9,7 @@
 - A backup contains every write that was acknowledged before the backup started.
 - Old backups are deleted only after the new backup has been verified. A failed retention is reported and retried
   like a failed backup.
+- An unexpected exception counts as a failed backup, and the schedule continues.
 - An object that a failed backup of this node has left in S3 does not count as a backup.
 - The thread is a client of its own node, and only the child process accesses `backup_dir`. A location that hangs or
   fails therefore does not affect the node.
@@ -29,7 +30,6 @@ from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.storage.snapshot_store import locate_snapshot
@@ -75,7 +75,6 @@ class BackupScheduler:
         """The times in the names of this node's failed backups that may exist."""
         self._pending_retention_name = ""
         """The new backup for which retention has yet to succeed; empty if there is none."""
-        self._client = LoopbackClient(config.client_listen_endpoint)
         self._closing = threading.Event()
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
@@ -89,19 +88,24 @@ class BackupScheduler:
         """Stop the thread, aborting any backup in progress."""
         self._closing.set()
         self._thread.join(1.5)
-        if not self._thread.is_alive():
-            self._client.close()
 
     def _update_status(self, **changes: Unpack[BackupStatus]) -> None:
         self._view.backup = self._view.backup | changes
 
     def _run(self) -> None:
         delay_s = POLL_INTERVAL_S
-        with closing(self._worker), suppress(_ShutdownRequested):
+        with closing(self._worker):
             while not self._closing.wait(delay_s):
-                delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_INTERVAL_S
-                if delay_s > LEASE_RETRY_DELAY_S:
-                    self._worker.close()
+                try:
+                    delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_INTERVAL_S
+                    if delay_s > LEASE_RETRY_DELAY_S:
+                        self._worker.close()
+                except _ShutdownRequested:
+                    return
+                except Exception as error:
+                    message = f"unexpected {type(error).__name__}: {error}"
+                    log.exception("backup failed: %s", message)
+                    delay_s = self._record_failure(message)
 
     def _back_up_if_due(self) -> float:
         """Take a backup if one is due. Returns the delay in seconds until the next check."""
@@ -149,12 +153,7 @@ class BackupScheduler:
 
     def _request(self, op: Operation[ResultT], consistency: str | None = None) -> ResultT:
         """Send a request to this node and return the result, or raise the error in the response."""
-        body = client.pack_request(
-            op.declaration.name, 1, *op.to_wire(), timeout_ms=REQUEST_TIMEOUT_MS, consistency=consistency
-        )
-        (reply,) = client.unpack_replies(
-            self._client.request(body, 2 * REQUEST_TIMEOUT_MS, self._view.keys, as_admin=True)
-        )
+        reply = self._view.loopback.request(op, consistency, REQUEST_TIMEOUT_MS, 2 * REQUEST_TIMEOUT_MS, as_admin=True)
         if reply[client.REPLY_STATUS]:
             raise errors.from_wire(reply[client.REPLY_STATUS], client.read_error(reply).message)
         return op.read_result(reply[client.REPLY_RESULT :])

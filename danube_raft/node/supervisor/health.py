@@ -23,9 +23,8 @@ from danube_raft.errors import Overloaded, Rejected
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, NodeView
-from danube_raft.node.transport.client_port import LoopbackClient
+from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire import client
-from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
 READINESS_READ_TIMEOUT_MS = 800
@@ -54,15 +53,11 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
     return reasons
 
 
-def unready_reasons(view: NodeView, now: int, loopback_client: LoopbackClient) -> list[str]:
+def unready_reasons(view: NodeView, now: int) -> list[str]:
     """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
     if view.phase == BOOTSTRAPPING:
         return [view.wait_reason() or "the node is starting"]
-    reasons = (
-        unhealthy_reasons(view, now)
-        or _startup_unready_reasons(view)
-        or _failed_read_reasons(loopback_client, view.keys)
-    )
+    reasons = unhealthy_reasons(view, now) or _startup_unready_reasons(view) or _failed_read_reasons(view.loopback)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if status.get("memory_node_id") != view.identity.node_id:
@@ -84,14 +79,12 @@ def _startup_unready_reasons(view: NodeView) -> list[str]:
     ]
 
 
-def _failed_read_reasons(loopback_client: LoopbackClient, keys: NodeKeys | None) -> list[str]:
+def _failed_read_reasons(loopback_client: LoopbackClient) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
-    op = EMPTY_RANGE_READ
-    read_request = client.pack_request(
-        op.declaration.name, 1, *op.to_wire(), timeout_ms=READINESS_READ_TIMEOUT_MS, consistency=client.LINEARIZABLE
-    )
     try:
-        (reply,) = client.unpack_replies(loopback_client.request(read_request, RESPONSE_TIMEOUT_MS, keys))
+        reply = loopback_client.request(
+            EMPTY_RANGE_READ, client.LINEARIZABLE, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS
+        )
     except Rejected as error:
         return [error.message]
     is_serving = reply[client.REPLY_STATUS] in (client.STATUS_OK, Overloaded.code)
@@ -105,7 +98,7 @@ def check_health(view: NodeView, now: int) -> dict[str, Any]:
     return {"status": status, "reasons": reasons}
 
 
-def check_readiness(view: NodeView, now: int, loopback_client: LoopbackClient) -> dict[str, Any]:
+def check_readiness(view: NodeView, now: int) -> dict[str, Any]:
     """The body of /ready; its status is "ready" or "not ready". May take up to `RESPONSE_TIMEOUT_MS`."""
-    reasons = unready_reasons(view, now, loopback_client)
+    reasons = unready_reasons(view, now)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}

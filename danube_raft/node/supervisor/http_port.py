@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import socket
 import sys
@@ -33,7 +34,6 @@ from danube_raft.errors import PortInUse
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 
 IO_TIMEOUT_S = 2.0
@@ -42,6 +42,8 @@ MAX_CONNECTIONS = 8
 CONNECTION_SLOT_WAIT_S = 0.5
 """How long to wait for an evicted connection to release its slot."""
 ACCEPT_RETRY_S = 0.1
+
+log = logging.getLogger("danube_raft.health")
 
 
 class HealthPort(ThreadingMixIn, TCPServer):
@@ -71,13 +73,16 @@ class HealthPort(ThreadingMixIn, TCPServer):
                 f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "
                 'its own address, or set health_listen to "" to disable the HTTP port'
             ) from None
-        self.loopback = LoopbackClient(config.client_listen_endpoint)
         self._thread = threading.Thread(target=self._accept, name="danube-raft-health", daemon=True)
         self._thread.start()
 
     def _accept(self) -> None:
         while not self._closing.is_set():
-            self.handle_request()
+            try:
+                self.handle_request()
+            except Exception:
+                log.exception("cannot accept a connection on the health port")
+                self._closing.wait(IO_TIMEOUT_S)
 
     def get_request(self) -> tuple[Any, Any]:
         try:
@@ -118,10 +123,10 @@ class HealthPort(ThreadingMixIn, TCPServer):
             self.protect_from_eviction(request)
             self._connection_slots.release()
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
+    def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002 -- an override
         """Ignore clients that disconnected or timed out. Any other error is a bug."""
         if not isinstance(sys.exception(), OSError):
-            super().handle_error(request, client_address)
+            log.error("internal error while serving a request on the health port", exc_info=sys.exception())
 
     def close(self) -> None:
         self._closing.set()
@@ -130,7 +135,6 @@ class HealthPort(ThreadingMixIn, TCPServer):
             self.socket.shutdown(socket.SHUT_RDWR)
         self._thread.join(IO_TIMEOUT_S)
         self.server_close()
-        self.loopback.close()
 
 
 class _RequestHandler(BaseHTTPRequestHandler):
@@ -169,7 +173,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         if path == "/health":
             self._respond_json(check_health(view, monotonic_ms()), ("ok", "forming"))
         elif path == "/ready":
-            readiness = check_readiness(view, monotonic_ms(), self.server.loopback)
+            readiness = check_readiness(view, monotonic_ms())
             self._respond_json(readiness, ("ready",))
         elif path == "/metrics" and not self.server.exposes_reasons_and_metrics:
             body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'

@@ -18,7 +18,7 @@ from danube_raft.errors import NoLeader
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import AUTHENTICATOR, CLIENTS, SUPERVISOR, FromClient, Handler, OpenPort
 from danube_raft.node.transport.authenticator import Authenticator, ConnectionLimit
-from danube_raft.node.transport.client_port import ClientPort
+from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
 from danube_raft.node.transport.local_edge import close_context, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
 from danube_raft.wire import codec
@@ -86,9 +86,9 @@ def reject_requests(
         context = open_context(io_threads=1)
         stack.callback(close_context, context)
         authenticator = Authenticator(context, counters, lambda _: True, limit=ConnectionLimit(config.connections_max))
-        endpoints: dict[str, Endpoint] = {
-            AUTHENTICATOR: stack.enter_context(closing(authenticator)),
-            CLIENTS: stack.enter_context(closing(ClientPort(context, config, counters, keys))),
-        }
+        stack.callback(authenticator.close)
+        port = stack.enter_context(closing(ClientPort(context, config, counters, keys)))
+        counter = stack.enter_context(closing(ConnectionCounter(context, port, counters, closes_excess=True)))
+        endpoints: dict[str, Endpoint] = {AUTHENTICATOR: authenticator, CLIENTS: port, counter.NAME: counter}
         responder = _OutageResponder(config, identity, reason, monotonic_ms() + duration_ms, on_tick)
         Loop(responder, endpoints, config, stop_descriptors).run()

@@ -50,7 +50,7 @@ from danube_raft.node.system.child_process import PROGRESS, RESULT, format_messa
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
-from danube_raft.node.transport.local_edge import LocalEdge, ipc_address, open_context
+from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.process_stat import read_main_thread_cpu_ms
@@ -215,6 +215,7 @@ class Supervisor:
         self._etcd_process.boot = boot
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, self._watchdog_ms_by_process[name]))
+        self._view.loopback.connect(self._context, internal_client_address(boot.socket_dir), boot.keys)
         self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
 
     def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
@@ -450,6 +451,7 @@ class Supervisor:
         self._kill_children()
 
     def _kill_children(self) -> None:
+        self._view.loopback.close()
         for child in self._children:
             child.process.kill()
         for child in self._children:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.system.output import OutputRelay
+from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.status import (
     BackupStatus,
@@ -97,6 +98,8 @@ class NodeView:
         self.identity = Identity(0, 0, 0)
         self.keys: NodeKeys | None = None
         """The credentials that the supervisor uses on the node's client port."""
+        self.loopback = LoopbackClient()
+        """Connected while the core processes run."""
         self.processes: tuple[ProcessView, ...] = ()
         self.etcd: tuple[ProcessView, ...] = ()
         """The etcd process, if it is running. It does not affect /health."""

@@ -26,3 +26,16 @@ def _leave_reserve(descriptor_limit: int, wanted_count: int) -> int:
 def max_etcd_connections(descriptor_limit: int, connections_max: int = 0) -> int:
     """Return how many clients the etcd port serves under a hard limit on open files and this setting."""
     return _leave_reserve(descriptor_limit, connections_max or descriptor_limit)
+
+
+def max_client_port_descriptors(descriptor_limit: int, connections_max: int) -> int:
+    """Return the number of open descriptors at which the client port rejects all clients but admins and nodes.
+
+    The default is lower than on the etcd port, because libzmq accepts a connection before the node can reject it.
+    """
+    return _leave_reserve(descriptor_limit, connections_max or descriptor_limit // 2)
+
+
+def max_client_port_connections(descriptor_limit: int, connections_max: int) -> int:
+    """Return how many connections the client port keeps open, including admins and unfinished handshakes."""
+    return _leave_reserve(descriptor_limit, max(connections_max, descriptor_limit * 3 // 4))

@@ -6,7 +6,6 @@ A handler never reads these directly. It is given a `Host`, which in tests and i
 from __future__ import annotations
 
 import os
-import resource
 import socket
 import time
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from danube_raft.node.system.descriptors import read_descriptor_limit
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
 
@@ -37,7 +37,7 @@ def read_memory_limit() -> MemoryLimit | None:
 
 def read_host_diagnostics() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
-    descriptor_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    descriptor_limit = read_descriptor_limit()
     try:
         descriptor_count = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
     except OSError:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import threading
 import time
 from types import TracebackType
 from typing import Any
@@ -58,6 +59,11 @@ def _log_uncaught(kind: type[BaseException], error: BaseException, traceback: Tr
     log.critical("terminated by %s: %s", kind.__name__, error, exc_info=(kind, error, traceback))
 
 
+def _log_thread_failure(failure: threading.ExceptHookArgs) -> None:
+    name, error = failure.thread and failure.thread.name, failure.exc_value
+    log.critical("thread %s was terminated by %s: %s", name, failure.exc_type.__name__, error, exc_info=error)
+
+
 def configure(config: Config, process: str, node_id: int = 0) -> None:
     """Configure logging for `process` from `log_level` and `log_format`. May be called again with the node ID."""
     as_json = config.log_format == "json"
@@ -67,6 +73,7 @@ def configure(config: Config, process: str, node_id: int = 0) -> None:
     root_logger.handlers[:] = [handler]
     root_logger.propagate = False
     root_logger.setLevel(config.log_level.upper())
+    threading.excepthook = _log_thread_failure
     if as_json:
         sys.excepthook = _log_uncaught
 

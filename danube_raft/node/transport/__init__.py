@@ -1,6 +1,6 @@
 """A node's ZeroMQ sockets and the event loop that polls them. Start at `loop.py`.
 
-- A socket belongs to one thread and is never used in a forked child, because libzmq supports neither kind of sharing.
+- A socket is never used by two threads at once or in a forked child, because libzmq supports neither.
 - No call blocks, because one slow peer would otherwise stall the process. The exception is `LoopbackClient.request`,
   which runs in its own thread.
 - `LINGER` is bounded, because a process could otherwise hang on exit.

@@ -14,13 +14,13 @@ expiry date or host name, which cause most of the operational problems with cert
 - A connection can outlive the removal of its key, and a ROUTER cannot close a single connection. The ports therefore
   attach the public key to every message, and the handlers check it again.
 - Without a cluster key, only the number of connections is limited.
+- The node's own processes can always connect.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import resource
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,6 +30,7 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.log_rate_limiter import LogRateLimiter
+from danube_raft.node.system.descriptors import max_client_port_descriptors, read_descriptor_limit
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
@@ -45,6 +46,8 @@ AUTHENTICATION_FAILURE = b"400"
 """The client's libzmq reports the failure and never retries on that socket."""
 
 _ZAP_DOMAIN = b"danube-raft"
+INTERNAL_ZAP_DOMAIN = b"danube-raft-internal"
+"""Marks the connections to an address that only the node's own processes can reach."""
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
 log = logging.getLogger("danube_raft.authenticator")
@@ -114,8 +117,8 @@ class ConnectionLimit:
 
     FD_RECOUNT_INTERVAL_MS = 100
 
-    def __init__(self, max_descriptors: int) -> None:
-        self._max_descriptors = max_descriptors or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+    def __init__(self, connections_max: int) -> None:
+        self._max_descriptors = max_client_port_descriptors(read_descriptor_limit(), connections_max)
         self._free_slots = self._next_fd_recount_at = 0
 
     def try_reserve(self, now: int) -> bool:
@@ -167,13 +170,13 @@ class Authenticator:
     def receive(self) -> Sequence[Any] | None:
         """Serve one ZAP request."""
         try:
-            version, request_id, _domain, address, _identity, _mechanism, *credentials = self.socket.recv_multipart(
+            version, request_id, domain, address, _identity, _mechanism, *credentials = self.socket.recv_multipart(
                 zmq.NOBLOCK
             )
         except zmq.Again:
             return None
         public_key = z85.encode(credentials[0]) if credentials else b""
-        status = self._authenticate(public_key.decode(), address.decode())
+        status = SUCCESS if domain == INTERNAL_ZAP_DOMAIN else self._authenticate(public_key.decode(), address.decode())
         # The key becomes the "User-Id" of every message of the connection.
         self.socket.send_multipart([version, request_id, status, b"", public_key, b""], zmq.NOBLOCK)
         return ()

@@ -1,4 +1,4 @@
-"""The client port of a node: the ROUTER socket for clients, and the node's own connection to it.
+"""The client port of a node: the ROUTER socket for clients, and the count of its connections.
 
 With `client_listen = local`, the port is a Unix socket in a directory that only the node's user can enter. The file
 system has then authenticated every client, so the socket uses no CURVE, and its clients are admins.
@@ -8,42 +8,41 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import struct
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from socket import SHUT_RDWR, SocketType
 from typing import Any
 
 import zmq
 
-from danube_raft.config import WILDCARD_HOSTS, Config, split_address, split_listen_address
+from danube_raft.config import WILDCARD_HOSTS, Config, split_listen_address
 from danube_raft.config.addresses import local_socket_path
 from danube_raft.eintr import retry_on_eintr
-from danube_raft.errors import NoConnection, PortInUse, Timeout
+from danube_raft.errors import PortInUse
 from danube_raft.net import (
     bind_tcp_socket,
-    can_bind_ipv6,
     describe_dns_failures,
     enable_keepalive,
     ipc_url,
     is_ip_address,
-    is_unix_endpoint,
     lookup,
-    resolve,
     resolve_wildcard,
 )
 from danube_raft.node.handler import (
-    SUPERUSER,
     ClientDisconnected,
     ClientQueueFull,
     Envelope,
     FromClient,
     OpenPort,
-    pack_caller,
 )
-from danube_raft.node.transport.authenticator import connect, require_authentication
-from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect, open_context
+from danube_raft.node.system.descriptors import max_client_port_connections, read_descriptor_limit
+from danube_raft.node.transport.authenticator import INTERNAL_ZAP_DOMAIN, require_authentication
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.files import make_private
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
@@ -96,14 +95,6 @@ def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: 
             envelope.append(frame.bytes)
         frame = socket.recv(zmq.NOBLOCK, copy=False)
     return (envelope if len(envelope) < max_frames else None), public_key, frame
-
-
-def local_address(address: str) -> str:
-    """Return the address at which local clients reach a port that listens at `address`: loopback for a wildcard."""
-    host, port = split_address("", address)
-    if host in WILDCARD_HOSTS:
-        host = "[::1]" if host == "[::]" and can_bind_ipv6("::1") else "127.0.0.1"
-    return f"{host}:{port}"
 
 
 def resolve_listen_address(address: str) -> str:
@@ -173,8 +164,8 @@ def rebind(socket: zmq.Socket[bytes], address: str) -> None:
 class ClientPort:
     """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
 
-    `etcd_ipc_address` is an additional address for the etcd process. Connections to it survive a pause, because etcd
-    clients do not retry a lost write.
+    `internal_address` is an additional address for the supervisor and the etcd process. No connection limit applies to
+    it, and its connections survive a pause, because etcd clients do not retry a lost write.
     """
 
     def __init__(
@@ -183,7 +174,7 @@ class ClientPort:
         config: Config,
         counters: Counter[str],
         keys: NodeKeys | None = None,
-        etcd_ipc_address: str = "",
+        internal_address: str = "",
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         require_authentication(self.socket, keys, CLIENT_PORT_LABEL)
@@ -199,11 +190,12 @@ class ClientPort:
         self.socket.rcvhwm = MAX_RECEIVE_QUEUE
         self.socket.sndhwm = config.client_queue_max_messages
         self._config = config
+        self.max_connections = max_client_port_connections(read_descriptor_limit(), config.connections_max)
         self._tcp_endpoint = ""
         """Empty until the port listens, and with `client_listen = local`."""
         self._local_client_key = "" if keys is None or config.has_client_port else min(keys.admin_keys)
         """The public key for a connection without CURVE, which only the Unix socket accepts."""
-        self._etcd_ipc_address = etcd_ipc_address
+        self.internal_address = internal_address
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
@@ -253,12 +245,14 @@ class ClientPort:
         return list(send_failures.values())
 
     def _start_listening(self) -> None:
-        if self._etcd_ipc_address:
+        if self.internal_address:
             # Each bind reads these options. The etcd process has already applied the limits to its clients' requests,
             # and bounds their number. One iteration may have a reply message for each of their hosts and users.
             self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
             self.socket.sndhwm = 0
-            bind_or_connect(self.socket, self._etcd_ipc_address, bind=True)
+            zap_domain, self.socket.zap_domain = self.socket.zap_domain, INTERNAL_ZAP_DOMAIN
+            bind_or_connect(self.socket, self.internal_address, bind=True)
+            self.socket.zap_domain = zap_domain
             self.socket.setsockopt(zmq.MAXMSGSIZE, self._config.client_frame_limit_bytes)
             self.socket.sndhwm = self._config.client_queue_max_messages
         if self._config.has_client_port:
@@ -289,18 +283,25 @@ class ClientPort:
 
 
 class ConnectionCounter:
-    """Tracks the number of connections to a port in `counters`. As a loop endpoint, it yields no handler messages."""
+    """Tracks the number of client connections in `counters`. As a loop endpoint, it yields no handler messages.
+
+    With `closes_excess`, it closes new connections beyond the port's `max_connections`. The authenticator cannot bound
+    them: it always admits admins, and a silent or rejected client keeps its descriptor until its handshake times out.
+    """
 
     NAME = CLIENT_CONNECTIONS
     _MONITOR_EVENT_FORMAT = struct.Struct("=Hi")
     """The event, and the descriptor of the connection."""
 
-    def __init__(self, context: zmq.Context[Any], port: zmq.Socket[bytes], counters: Counter[str]) -> None:
+    def __init__(
+        self, context: zmq.Context[Any], port: ClientPort, counters: Counter[str], *, closes_excess: bool
+    ) -> None:
+        self._port, self._closes_excess = port, closes_excess
         self.socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
         # Unbounded, because a full queue would block the I/O thread that serves the port.
         self.socket.rcvhwm = 0
         retry_on_eintr(
-            port.monitor, "inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
+            port.socket.monitor, "inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
         )
         self.socket.connect("inproc://connections")
         self._open_descriptors: set[int] = set()
@@ -309,11 +310,18 @@ class ConnectionCounter:
 
     def receive(self) -> Sequence[Any] | None:
         try:
-            event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(self.socket.recv_multipart(zmq.NOBLOCK)[0])
+            event_frame, endpoint_frame = self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return None
+        event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(event_frame)
+        if (endpoint := os.fsdecode(endpoint_frame)) == self._port.internal_address:
+            return ()
         if event == zmq.EVENT_ACCEPTED:
-            self._open_descriptors.add(descriptor)
+            if self._closes_excess and len(self._open_descriptors) >= self._port.max_connections:
+                self._counters["connections_refused"] += 1
+                _shut_down_connection(descriptor, endpoint)
+            else:
+                self._open_descriptors.add(descriptor)
         elif event == zmq.EVENT_CLOSED:
             # The port has closed, and with it all its connections.
             self._open_descriptors.clear()
@@ -330,42 +338,13 @@ class ConnectionCounter:
         self.socket.close()
 
 
-class LoopbackClient:
-    """The supervisor's connection to the client port of its own node. It sends requests as a client does.
-
-    Any thread may call `request`: each request has a socket of its own. All share one context, which starts its threads
-    when the first socket is created. If the process has no file descriptors left at that moment, libzmq aborts it. So
-    `__init__` creates a socket, and `request` never starts threads.
-    """
-
-    def __init__(self, listen_endpoint: str) -> None:
-        self._address = listen_endpoint if is_unix_endpoint(listen_endpoint) else local_address(listen_endpoint)
-        self._ip_address = ""
-        """The resolved address at which the port last responded. Caching it keeps the node ready while DNS is down."""
-        self._context = open_context(io_threads=1)
-        self._context.socket(zmq.REQ).close()
-
-    def request(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False) -> bytes:
-        """Send one body of requests and return the first reply. Raises Timeout or NoConnection."""
-        is_local = is_unix_endpoint(self._address)
-        ip_address = "" if is_local else self._ip_address or resolve(self._address) or self._address
+def _shut_down_connection(descriptor: int, endpoint: str) -> None:
+    """Make libzmq close a connection, unless it has done so and the descriptor now has another purpose."""
+    with suppress(OSError):
+        connection = SocketType(fileno=descriptor)
         try:
-            with self._context.socket(zmq.DEALER) as socket:
-                socket.linger = 0
-                if is_local:
-                    socket.connect(ipc_url(self._address))
-                else:
-                    connect(socket, ip_address, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
-                socket.send_multipart([pack_caller(SUPERUSER), b"", body] if as_admin else [body])
-                if socket.poll(timeout_ms):
-                    response: bytes = socket.recv_multipart()[-1]
-                    self._ip_address = ip_address
-                    return response
-        except (zmq.ZMQError, OSError) as error:
-            raise NoConnection(f"cannot send a request to the client port {self._address}: {error.strerror}") from None
-        self._ip_address = ""
-        raise Timeout(f"the client port {self._address} did not respond within {timeout_ms} ms")
-
-    def close(self) -> None:
-        """Close the context. Pending requests fail with NoConnection."""
-        self._context.term()
+            address = connection.getsockname()
+            if endpoint.endswith(f":{address[1]}" if isinstance(address, tuple) else f"//{address}"):
+                connection.shutdown(SHUT_RDWR)
+        finally:
+            connection.detach()

@@ -158,9 +158,9 @@ def ipc_address(directory: str, boot_epoch: int) -> EdgeAddress:
     )
 
 
-def etcd_address(directory: str) -> str:
-    """Return the etcd process's address for the client port. It has no boot epoch: that process outlives the others."""
-    return f"ipc://{directory}/etcd-clients"
+def internal_client_address(directory: str) -> str:
+    """The client port's address for the node's own processes. It has no boot epoch: they outlive the kv-server."""
+    return f"ipc://{directory}/own-clients"
 
 
 def inproc_address(name: str) -> EdgeAddress:

@@ -7,6 +7,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
+import zmq
 from fake_node import DROP, FakeNode
 from ports import free_ports
 from real_node import until
@@ -19,8 +20,8 @@ from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.http_port import MAX_CONNECTIONS, HealthPort
 from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, NodeView, ProcessView
-from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
 
 STUCK_MS = 5_000
@@ -32,9 +33,9 @@ class HealthyNode:
 
     def __init__(self, node, loopback, now=10_000):
         self.node = node
-        self.loopback = loopback
         self.now = now
         self.view = NodeView()
+        self.view.loopback = loopback
         self.processes = {
             name: ProcessView(name, pid, STUCK_MS, now) for pid, name in enumerate((LOG, CONSENSUS, KV), 101)
         }
@@ -46,7 +47,7 @@ class HealthyNode:
 
     def reasons(self):
         """Why the node is not ready."""
-        result = check_readiness(self.view, self.now, self.loopback)
+        result = check_readiness(self.view, self.now)
         assert result["status"] == ("not ready" if result["reasons"] else "ready")
         return result["reasons"]
 
@@ -59,7 +60,8 @@ def node():
 
 @pytest.fixture
 def loopback(node):
-    with closing(LoopbackClient(node.endpoint)) as client:
+    with zmq.Context() as context, closing(LoopbackClient()) as client:
+        client.connect(context, f"tcp://{node.endpoint}", None)
         yield client
 
 
@@ -68,12 +70,12 @@ def healthy(node, loopback):
     return HealthyNode(node, loopback)
 
 
-def test_bootstrapping_node_is_healthy_but_not_ready(loopback):
+def test_bootstrapping_node_is_healthy_but_not_ready():
     """A liveness probe that restarted such a node would only delay bootstrapping."""
     view = NodeView()
     view.wait_reason = lambda: "waiting for host2:7650 to respond"
     assert check_health(view, 0) == {"status": "forming", "reasons": []}
-    assert check_readiness(view, 0, loopback)["reasons"] == ["waiting for host2:7650 to respond"]
+    assert check_readiness(view, 0)["reasons"] == ["waiting for host2:7650 to respond"]
 
 
 def test_stuck_process_makes_node_unhealthy(healthy):
@@ -174,7 +176,7 @@ def test_read_error_becomes_unready_reason(healthy, error):
 def test_unresponsive_client_port_is_not_ready(healthy, monkeypatch):
     monkeypatch.setattr("danube_raft.node.supervisor.health.RESPONSE_TIMEOUT_MS", 50)
     healthy.node.script.append(DROP)
-    assert healthy.reasons() == [f"the client port {healthy.node.endpoint} did not respond within 50 ms"]
+    assert healthy.reasons() == ["the kv-server did not respond within 50 ms"]
 
 
 def test_readiness_check_without_leader_lists_unresponsive_members(healthy):

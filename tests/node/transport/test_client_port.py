@@ -1,4 +1,4 @@
-"""The supervisor's requests to the client port of its own node."""
+"""The client port, and the supervisor's requests to it."""
 
 import socket
 import subprocess
@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
+import msgpack
 import pytest
 import zmq
 from fake_resolver import FakeResolver, has_ipv6
@@ -17,7 +18,11 @@ from skip_policy import NO_IPV6
 from danube_raft.config import Config
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.node.handler import OpenPort
-from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, LoopbackClient, listen
+from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, listen
+from danube_raft.node.transport.loopback import LoopbackClient
+from danube_raft.wire import codec
+from danube_raft.wire.client import REPLY_RESULT, REQUEST_ID, VERSION
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
 WAIT_MS = round(WAIT_S * 1_000)
 
@@ -33,34 +38,50 @@ def client_port(listen_address):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "*", "[::1]", "[::]"])
-def test_loopback_client_reaches_any_listen_address(host):
-    """A wildcard address cannot be connected to."""
+def test_port_serves_any_listen_address(host):
     if host.startswith("[") and not has_ipv6():
         pytest.skip(NO_IPV6)
-    listen_address = f"{host}:{free_ports(1)[0]}"
-    with client_port(listen_address) as port, closing(LoopbackClient(listen_address)) as loopback:
-        assert_round_trip(port, loopback)
-
-
-def assert_round_trip(port, loopback):
-    with ThreadPoolExecutor(1) as thread:
-        response = thread.submit(loopback.request, b"question", WAIT_MS)
-        assert port.socket.poll(WAIT_MS)
-        (request,) = port.receive() or ()
-        assert request.body == b"question"
-        port.send([(request.envelope, b"answer")])
+    (port_number,) = free_ports(1)
+    address = f"{'[::1]' if host.startswith('[') else '127.0.0.1'}:{port_number}"
+    with client_port(f"{host}:{port_number}") as port, loopback_to(address) as loopback, ThreadPoolExecutor() as thread:
+        response = thread.submit(read, loopback)
+        respond(port, next_request(port))
         assert response.result(WAIT_S) == b"answer"
 
 
-def test_loopback_client_works_while_dns_is_down(monkeypatch):
-    """Otherwise all nodes would report that they are not ready at the same time."""
-    names = FakeResolver(monkeypatch)
-    names.addresses["host1"] = ["127.0.0.1"]
-    listen_address = f"host1:{free_ports(1)[0]}"
-    with client_port(listen_address) as port, closing(LoopbackClient(listen_address)) as loopback:
-        assert_round_trip(port, loopback)
-        del names.addresses["host1"]
-        assert_round_trip(port, loopback)
+@contextmanager
+def loopback_to(address):
+    with zmq.Context() as context, closing(LoopbackClient()) as loopback:
+        context.ipv6 = address.startswith("[")
+        loopback.connect(context, f"tcp://{address}", None)
+        yield loopback
+
+
+def read(loopback, wait_ms=WAIT_MS):
+    return loopback.request(EMPTY_RANGE_READ, None, 1_000, wait_ms)[REPLY_RESULT]
+
+
+def next_request(port):
+    assert port.socket.poll(WAIT_MS)
+    return port.receive()[0]
+
+
+def respond(port, request, result=b"answer"):
+    request_id = msgpack.unpackb(request.body)[REQUEST_ID]
+    port.send([(request.envelope, codec.pack((VERSION, request_id, 0, 1, 1, 1, 1, result)))])
+
+
+def test_concurrent_loopback_requests_get_their_own_replies():
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with client_port(address) as port, loopback_to(address) as loopback, ThreadPoolExecutor(4) as threads:
+        calls = [(number, threads.submit(read, loopback), next_request(port)) for number in range(4)]
+        with pytest.raises(Timeout):
+            read(loopback, 0)
+        respond(port, next_request(port), "late")
+        for number, response, request in reversed(calls):
+            respond(port, request, number)
+            assert response.result(WAIT_S) == number
+        assert not loopback._reply_by_id
 
 
 def test_port_listens_on_ipv6_only_host_name(monkeypatch):
@@ -82,8 +103,9 @@ def test_open_connections_are_counted():
     with (
         zmq.Context() as context,
         closing(ClientPort(context, Config(client_listen=listen_address), counters)) as port,
-        closing(ConnectionCounter(context, port.socket, counters)) as connections,
+        closing(ConnectionCounter(context, port, counters, closes_excess=True)) as connections,
     ):
+        port.socket.handshake_ivl = 0
         port.send([OpenPort()])
         host, _, port_number = listen_address.partition(":")
 
@@ -94,6 +116,12 @@ def test_open_connections_are_counted():
         with socket.create_connection((host, int(port_number))):
             with socket.create_connection((host, int(port_number))):
                 await_count(2)
+                port.max_connections = 2
+                with socket.create_connection((host, int(port_number)), WAIT_S) as excess:
+                    assert connections.socket.poll(WAIT_MS)
+                    connections.receive()
+                    until(lambda: not excess.recv(100), "the port to close the connection")
+                    await_count(2)
             await_count(1)
             port.resume(4_000)
             await_count(0)
@@ -105,16 +133,16 @@ def test_connections_survive_process_pause_if_short_or_no_input_is_queued():
     listen_address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         client_port(listen_address) as port,
-        closing(LoopbackClient(listen_address)) as loopback,
+        loopback_to(listen_address) as loopback,
         ThreadPoolExecutor(1) as thread,
     ):
-        response = thread.submit(loopback.request, b"question", WAIT_MS)
+        response = thread.submit(read, loopback, WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         port.resume(2_000)
         (request,) = port.receive() or ()
         assert port.receive() is None
         port.resume(60_000)
-        port.send([(request.envelope, b"answer")])
+        respond(port, request)
         assert response.result(WAIT_S) == b"answer"
 
 
@@ -160,27 +188,28 @@ def test_disconnected_zeromq_heartbeat_clients_do_not_crash_node():
 
 def test_loopback_request_times_out_without_listener():
     with (
-        closing(LoopbackClient(f"127.0.0.1:{free_ports(1)[0]}")) as loopback,
+        loopback_to(f"127.0.0.1:{free_ports(1)[0]}") as loopback,
         pytest.raises(Timeout, match="did not respond within 50 ms"),
     ):
-        loopback.request(b"question", 50)
+        read(loopback, 50)
 
 
 def test_closing_loopback_client_fails_pending_requests():
     listen_address = f"127.0.0.1:{free_ports(1)[0]}"
-    with client_port(listen_address) as port, ThreadPoolExecutor(1) as thread:
-        loopback = LoopbackClient(listen_address)
-        response = thread.submit(loopback.request, b"question", 10 * WAIT_MS)
+    with client_port(listen_address) as port, ThreadPoolExecutor(1) as thread, loopback_to(listen_address) as loopback:
+        response = thread.submit(read, loopback, 10 * WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         loopback.close()
         assert isinstance(response.exception(WAIT_S), NoConnection)
 
 
 NO_DESCRIPTORS_SCRIPT = """
-import os, resource
+import os, resource, sys, zmq
 from danube_raft.errors import DanubeRaftError
-from danube_raft.node.transport.client_port import LoopbackClient
-own = LoopbackClient("127.0.0.1:1")
+from danube_raft.node.transport.loopback import LoopbackClient
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
+own = LoopbackClient()
+own.connect(zmq.Context(), f"tcp://127.0.0.1:{sys.argv[1]}", None)
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 taken = []
 try:
@@ -190,7 +219,7 @@ except OSError:
     pass
 for _ in range(5):
     try:
-        own.request(b"question", 10)
+        own.request(EMPTY_RANGE_READ, None, 10, 10)
     except DanubeRaftError as error:
         print(type(error).__name__)
     os.close(taken.pop())
@@ -200,8 +229,11 @@ for _ in range(5):
 def test_loopback_request_survives_descriptor_exhaustion():
     """libzmq aborts the process when it can start only some of a context's threads."""
     result = subprocess.run(
-        [sys.executable, "-c", NO_DESCRIPTORS_SCRIPT], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", NO_DESCRIPTORS_SCRIPT, str(free_ports(1)[0])],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
-    # Whether the first request gets a descriptor depends on when ZeroMQ releases those of the last socket.
     assert result.returncode == 0, result.stderr
-    assert result.stdout.split() in ([first, *["Timeout"] * 4] for first in ("NoConnection", "Timeout"))
+    assert result.stdout.split() == ["Timeout"] * 5

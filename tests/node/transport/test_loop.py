@@ -531,7 +531,7 @@ def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
 def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
     """Its clients on a thousand hosts get a thousand messages in one iteration."""
     etcd_address = f"ipc://{tmp_path_factory.mktemp('etcd')}/s"
-    port = ClientPort(context, Config(client_listen=free_address()), Counter(), etcd_ipc_address=etcd_address)
+    port = ClientPort(context, Config(client_listen=free_address()), Counter(), internal_address=etcd_address)
     port.send([OpenPort()])
     with context.socket(zmq.DEALER) as link:
         link.linger, link.rcvhwm = 0, 1
