@@ -18,7 +18,7 @@ from warm_cli import CommandServer
 
 from danube_raft import pytest_plugin
 
-pytest_plugins = ["optional_tools", "release", "seeds", "skip_policy"]
+pytest_plugins = ["optional_tools", "recovery_clock", "release", "seeds", "skip_policy"]
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)

@@ -379,7 +379,9 @@ def next_id(
     counter: Annotated[
         str,
         typer.Argument(
-            metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=parse_text_argument
+            metavar="COUNTER",
+            help="Name of the counter. A new counter starts at 1, or higher after a recovery.",
+            parser=parse_text_argument,
         ),
     ],
     count: Annotated[int, count_option("Allocate N consecutive IDs.")] = 1,

@@ -195,6 +195,7 @@ def _read_snapshot(
 
 def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: str | None) -> None:
     import secrets
+    import time
 
     from danube_raft.offline.recover import create_cluster, read_data_dir
     from danube_raft.storage.data_dir import locate_store
@@ -210,10 +211,13 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
                 state = state or read_data_dir(directory.path, old_identity)
             for text in state.describe():
                 print_line(escape_controls(text))
+            wall_ms = time.time_ns() // 1_000_000
+            for text in state.list_clock_warnings(wall_ms):
+                warn(escape_controls(text))
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
             with ProgressBar("writing the new cluster"):
-                create_cluster(directory, state, config.raft_address, config.client_address, secrets.randbelow)
+                create_cluster(directory, state, config.raft_address, config.client_address, secrets.randbelow, wall_ms)
         new_identity = directory.read_identity()
     finally:
         directory.release()

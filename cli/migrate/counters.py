@@ -1,23 +1,19 @@
 """Advances counters for `import` and `restore`.
 
-Only `allocate_id` writes a counter, so a counter is advanced by allocating the IDs that it lacks. It can never move
-back.
+Below feature level 6, a counter advances only by allocating the IDs that it lacks. It can never move back.
 """
 
 from __future__ import annotations
 
 from ..options import Settings
 
-MAX_COUNTER = 1 << 40
-"""The highest value to advance to.
-
-A request allocates at most a million IDs, so the largest possible value would take weeks.
-"""
+MAX_ALLOCATED_IDS = 1 << 40
+"""A request allocates at most a million IDs, so more would take too long."""
 REQUESTS_IN_FLIGHT = 500
 
 
 def advance_counters(settings: Settings, counters: dict[str, int]) -> None:
-    """Allocate IDs until each named counter has reached its value. A counter with a higher value is left unchanged."""
+    """Advance each named counter to its value. A counter with a higher value is left unchanged."""
     import asyncio
 
     if counters:
@@ -27,13 +23,22 @@ def advance_counters(settings: Settings, counters: dict[str, int]) -> None:
 async def _advance_counters_async(settings: Settings, counters: dict[str, int]) -> None:
     import asyncio
 
+    from danube_raft.wire import features
     from danube_raft.wire.arguments import COUNTERS_PREFIX
+    from danube_raft.wire.feature_gate import feature_level_error
     from danube_raft.wire.limits import MAX_IDS_PER_ALLOCATION
 
     async with settings.async_store() as store:
-        for name, target_counter_value in counters.items():
+        can_jump = (await store.status()).get("feature_level", features.BASE) >= features.COUNTER_JUMPS
+        # The counters that an older cluster rejects come last.
+        for name, target_counter_value in sorted(counters.items(), key=lambda item: item[1]):
             record = await store.get(COUNTERS_PREFIX + name, consistency="linearizable")
             current_counter_value = 0 if record is None else int(record.raw or 0)
+            missing_id_count = target_counter_value - current_counter_value
+            if can_jump and missing_id_count > 0:
+                current_counter_value = await store.advance_counter(name, target_counter_value)
+            elif missing_id_count > MAX_ALLOCATED_IDS:
+                raise feature_level_error(f"advancing the counter {name!r} by more than 2^40", features.COUNTER_JUMPS)
             while current_counter_value < target_counter_value:
                 batch_end = min(
                     target_counter_value, current_counter_value + REQUESTS_IN_FLIGHT * MAX_IDS_PER_ALLOCATION

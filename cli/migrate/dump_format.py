@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
+from danube_raft.wire.limits import MAX_ADVANCED_ID
+
 from ..output import compact_json
-from .counters import MAX_COUNTER
 from .revision_order import KeyChange
 
 if TYPE_CHECKING:
@@ -103,8 +104,8 @@ class Dump:
             self.rejected_keys[key] = error.message
             return
         # Python's `int` rejects very long digit strings.
-        if len(value) > len(str(MAX_COUNTER)) or int(value) > MAX_COUNTER:
-            self.rejected_keys[key] = f"the counter is above {MAX_COUNTER}, and advancing it would take too long"
+        if len(value) > len(str(MAX_ADVANCED_ID)) or int(value) > MAX_ADVANCED_ID:
+            self.rejected_keys[key] = f"the counter is above {MAX_ADVANCED_ID}, the highest value to advance to"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 

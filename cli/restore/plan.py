@@ -19,9 +19,9 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.limits import MAX_ADVANCED_ID
 from danube_raft.wire.lock_keys import ends_with_lease_id
 
-from ..migrate.counters import MAX_COUNTER
 from ..migrate.dump_format import fits_request, is_user_record, rejection_reason
 
 _COUNTERS_PREFIX, _COUNTER_MARKS_PREFIX, _USERS_PREFIX, _USER_COPIES_PREFIX = (
@@ -186,7 +186,7 @@ def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:
         or (current is not None and current.is_counter and int(current.value) > int(target.value))
     ):
         plan.skip(SkipReason.COUNTER, key)
-    elif (current is not None and not current.is_counter) or int(target.value) > MAX_COUNTER:
+    elif (current is not None and not current.is_counter) or int(target.value) > MAX_ADVANCED_ID:
         plan.skip(SkipReason.COUNTER_CONFLICT, key)
     else:
         plan.counters[key.removeprefix(_COUNTERS_PREFIX).decode()] = int(target.value)

@@ -70,6 +70,8 @@ class EtcdFile(NamedTuple):
     """The keys, users, roles and permissions that the machine lacks, each with the reason."""
     warnings: tuple[str, ...]
     unsupported_keys: frozenset[bytes]
+    has_native_origin: bool
+    """Whether danube-raft wrote the file, or a snapshot from which its etcd was restored."""
 
 
 def read_etcd_file(
@@ -207,6 +209,7 @@ class _MachineBuilder:
             tuple(self._unsupported_reasons),
             tuple(self._warnings),
             self._unsupported_keys,
+            file.has_bucket(supplement.BUCKET),
         )
 
     def _warn_about_file_integrity(self) -> None:

@@ -262,13 +262,22 @@ class Machine(ReplicatedState):
             return op.read_result(step_result)
         self._check_space()
         old_record = records.get(key)
-        first_id, value = allocate_id_block(old_record, op.count)
+        first_id, value = allocate_id_block(old_record, op.count, self.new_counter_value)
         self._write_record(key, old_record, value, 0)
         return key_ops.AllocateIdResult(first_id)
 
+    @key_ops.AdvanceCounterOp.handler(_handlers)
+    def _advance_counter(self, op: key_ops.AdvanceCounterOp) -> key_ops.AdvanceCounterResult:
+        exists = self.reserved.covers(self.history, op.key)
+        old_value = int(self.history.records[op.key][VALUE] or 0) if exists else self.new_counter_value
+        skipped_count = max(0, op.last_id - old_value)
+        if skipped_count or not exists:
+            self._allocate_id(key_ops.AllocateIdOp(op.counter, skipped_count))
+        return key_ops.AdvanceCounterResult(old_value + skipped_count)
+
     @TxnOp.handler(_handlers)
     def _apply_txn(self, op: TxnOp) -> TxnResult:
-        txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms)
+        txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms, self.new_counter_value)
         succeeded = txn_draft.evaluate_conditions(op.compare)
         steps = op.then if succeeded else op.else_
         if txn_steps_consume_quota(steps):

@@ -175,6 +175,7 @@ def _restore_cluster_section(
     machine.unconfirmed_members = set(cluster_section.unconfirmed_members)
     machine.has_user_copies = cluster_section.has_user_copies
     machine.stored_quota_bytes = cluster_section.stored_quota_bytes
+    machine.new_counter_value = cluster_section.new_counter_value
     machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
 
 

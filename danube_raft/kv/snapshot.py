@@ -127,7 +127,7 @@ class SnapshotHeader(NamedTuple):
 
 
 class ClusterSection(NamedTuple):
-    """The items of the cluster section. Feature level 4 adds the fields that have defaults.
+    """The items of the cluster section. Feature levels 4 and 6 add the fields that have defaults.
 
     A new piece of replicated state that is small and not a key belongs at the end.
     """
@@ -141,12 +141,15 @@ class ClusterSection(NamedTuple):
     has_user_copies: bool = True
     oldest_revision: int = 0
     stored_quota_bytes: int = 0
+    new_counter_value: int = 0
 
 
 def cluster_section_field_count(feature_level: int) -> int:
     """The number of fields of `ClusterSection` that a snapshot of feature level 3 or higher contains."""
-    absent_count = len(ClusterSection._field_defaults) if feature_level < features.FULL_CLUSTER_SECTION else 0
-    return len(ClusterSection._fields) - absent_count
+    fields = ClusterSection._fields
+    if feature_level < features.FULL_CLUSTER_SECTION:
+        return fields.index("unconfirmed_members")
+    return fields.index("new_counter_value") if feature_level < features.COUNTER_JUMPS else len(fields)
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
@@ -322,6 +325,7 @@ def _copy_small_sections(machine: Machine) -> dict[int, list[Any]]:
         has_user_copies=machine.has_user_copies,
         oldest_revision=machine.history.oldest_revision,
         stored_quota_bytes=machine.stored_quota_bytes,
+        new_counter_value=machine.new_counter_value,
     )
     return {
         LAST_BATCH_IDS_SECTION: [(node, *last_batch_id) for node, last_batch_id in sorted(machine.origins.items())],

@@ -61,6 +61,8 @@ class ReplicatedState:
         """Whether user records are copied to /users/ (`user_copies.py`)."""
         self.stored_quota_bytes = 0
         """The quota that an admin or a member's setting has stored, or 0 if none has. Always 0 below level 4."""
+        self.new_counter_value = 0
+        """The IDs of a new counter follow this one. Only a recovery raises it, from level 6 on (`relocation.py`)."""
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.wall_ms = 0

@@ -145,13 +145,13 @@ def _estimate_range_read_cost(history: History, step: RangeStep) -> int:
     return count
 
 
-def allocate_id_block(counter: Record | None, count: int) -> tuple[int, bytes]:
+def allocate_id_block(counter: Record | None, count: int, new_counter_value: int) -> tuple[int, bytes]:
     """Return the first of `count` new IDs and the counter's new value. Raises InvalidArgument if too few are left.
 
     A counter is a replicated record. If it lived in the leader's memory, the next leader would allocate the same IDs.
     """
     # The value is always a number, because no other command may write a counter.
-    last_id = 0 if counter is None else int(counter[VALUE] or 0)
+    last_id = new_counter_value if counter is None else int(counter[VALUE] or 0)
     if last_id + count > MAX_INTEGER:
         raise InvalidArgument(details=MAX_INTEGER - last_id)
     return last_id + 1, b"%d" % (last_id + count)
@@ -206,7 +206,7 @@ class TxnDraft:
     _handlers: ClassVar[Handlers[TxnDraft]] = {}
     """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
-    def __init__(self, history: History, feature_level: int, wall_ms: int) -> None:
+    def __init__(self, history: History, feature_level: int, wall_ms: int, new_counter_value: int = 0) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
         """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
         self.leases: list[int] = []
@@ -223,6 +223,7 @@ class TxnDraft:
         self._reserved_keys = reserved_keys_for_level(feature_level)
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
+        self._new_counter_value = new_counter_value
         self._max_records, self._max_bytes = read_limits(feature_level)
         self.records_visited = self.bytes_returned = 0
         self._has_large_limits = feature_level >= features.LARGE_REQUESTS
@@ -371,7 +372,7 @@ class TxnDraft:
             if old_record is not None or self.changes.get(key) is not None:
                 raise InvalidArgument(details=KEY_IS_NOT_A_COUNTER)
             self._write(counter_mark_key, b"", 0)
-        first_id, value = allocate_id_block(old_record, step.count)
+        first_id, value = allocate_id_block(old_record, step.count, self._new_counter_value)
         self._write(key, value, 0)
         return AllocateIdResult(first_id)
 

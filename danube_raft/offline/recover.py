@@ -21,8 +21,8 @@ from danube_raft.etcd_file.buckets import quote_name
 from danube_raft.etcd_file.reader import shortened_key_hint
 from danube_raft.kv.accounts import UNBOUNDED_END, Account, Permission
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import next_version
-from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT, relocate
+from danube_raft.kv.recovery_jump import RecoveryJump
+from danube_raft.kv.relocation import continue_etcd_revisions, list_numbers_ahead, relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.users import User, Users
 from danube_raft.offline.saved_snapshot import LoadedSnapshot, load_native, load_native_or_etcd_snapshot
@@ -40,12 +40,11 @@ from danube_raft.storage.recovery import LogBase, LogPosition
 from danube_raft.storage.snapshot_file import NAME_PATTERN
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
-from danube_raft.wire.arguments import COUNTERS_PREFIX
-from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.entry import VOTER, BootstrapRecord, Configuration, HardState, Member, pack_configuration
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_INTEGER
-from danube_raft.wire.records import CREATED_AT_MS, VALUE
 
+MAX_CLOCK_SKEW_MS = 60_000
+MAX_LISTED_NUMBERS = 3
 _TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot (--from)"
 _RESTORED_CREDENTIALS_WARNING = (
     "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants "
@@ -66,6 +65,8 @@ class SurvivingState(NamedTuple):
     warnings: tuple[str, ...] = ()
     continues_revisions: bool = False
     """Whether the new cluster continues at the revision of this state, with its history."""
+    has_native_origin: bool = True
+    """False: the state has only ever been in etcd, so no cluster has issued IDs from it."""
 
     def removal_hint(self) -> str:
         """`shortened_key_hint` for the omissions."""
@@ -83,6 +84,26 @@ class SurvivingState(NamedTuple):
             *[f"left out: {text}" for text in self.omissions],
             *[f"warning: {text}" for text in self.warnings],
         ]
+
+    def list_clock_warnings(self, wall_ms: int) -> list[str]:
+        """Explain why a recovery at this time could reuse the numbers of another recovery, if the state shows it."""
+        if self.continues_revisions and not self.has_native_origin:
+            return []
+        jump = RecoveryJump.at(wall_ms)
+        if not jump.id_floor:
+            cause = "which cannot be right"
+        elif wall_ms < self.time.wall_ms - MAX_CLOCK_SKEW_MS:
+            cause = "which is before the time of this state"
+        elif names := list_numbers_ahead(self.machine, jump):
+            listed_names = ", ".join(names[:MAX_LISTED_NUMBERS]) + (" and more" if names[MAX_LISTED_NUMBERS:] else "")
+            cause = f"but the state is ahead of that time in {listed_names}"
+        else:
+            return []
+        warning = (
+            f"this host's clock shows {StateTime(wall_ms, True).describe()}, {cause}. Revisions and IDs may repeat "
+            "those of an earlier recovery. If the clock is wrong, set it and recover again before clients connect"
+        )
+        return [warning]
 
 
 def _describe_quota(machine: Machine) -> list[str]:
@@ -154,6 +175,7 @@ def read_snapshot(
         omissions=snapshot.unsupported,
         warnings=snapshot.list_warnings(max_request_bytes),
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
+        has_native_origin=snapshot.has_native_origin,
     )
 
 
@@ -215,11 +237,12 @@ def create_cluster(
     raft_address: str,
     client_address: str,
     random_below: Callable[[int], int],
+    wall_ms: int,
 ) -> None:
     """Replace the files in the locked `data_dir` with the files of a new single-node cluster. Durable on return.
 
     The addresses are the node's advertised addresses. `random_below(n)` returns an unpredictable integer from 0 to n-1.
-    Raises InvalidArgument or DiskFailed, in which case nothing has changed.
+    `wall_ms` is the current time. Raises InvalidArgument or DiskFailed, in which case nothing has changed.
     """
     with data_dir.replace_files() as path:
         new_dir = DataDir(path)
@@ -235,42 +258,21 @@ def create_cluster(
                 BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)
             )
             identity = new_dir.join_cluster(cluster_id)
-            write_store(path, state, identity, packed_configuration)
+            write_store(path, state, identity, packed_configuration, wall_ms)
         finally:
             new_dir.release()
 
 
-def write_store(path: Path, state: SurvivingState, identity: SavedIdentity, configuration: bytes) -> None:
+def write_store(path: Path, state: SurvivingState, identity: SavedIdentity, configuration: bytes, wall_ms: int) -> None:
     """Write the snapshot and the log with which a new cluster starts. `configuration` is packed. Raises DiskFailed."""
+    jump = RecoveryJump.at(wall_ms)
     if state.continues_revisions:
-        _continue_etcd_revisions(state.machine, configuration)
+        continue_etcd_revisions(state.machine, configuration, jump if state.has_native_origin else None)
     else:
-        relocate(state.machine, configuration)
+        relocate(state.machine, configuration, jump)
     _write_snapshot(path, state, identity.cluster_id)
     _write_log(path, state, identity)
     AuthMarker(path).write(state.machine.users.accounts.is_enabled)
-
-
-def _continue_etcd_revisions(machine: Machine, configuration: bytes) -> None:
-    """Continue the revisions of an etcd cluster.
-
-    If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that
-    snapshot. Counters and lease ids therefore advance as in `relocate`.
-    """
-    key_history = machine.history
-    revision = key_history.revision + 1
-    for key in list(key_history.keys(*prefix_range(COUNTERS_PREFIX))):
-        if machine.reserved.covers(key_history, key):
-            counter_record = key_history.records[key]
-            bumped_counter_value = min(int(counter_record[VALUE] or 0) + REVISION_AND_ID_INCREMENT, MAX_INTEGER)
-            key_history.put(
-                counter_record,
-                next_version(
-                    counter_record, key, b"%d" % bumped_counter_value, revision, 0, counter_record[CREATED_AT_MS]
-                ),
-            )
-    machine.leases.next_id += REVISION_AND_ID_INCREMENT
-    machine.configuration = configuration
 
 
 def _write_snapshot(path: Path, state: SurvivingState, cluster_id: int) -> None:

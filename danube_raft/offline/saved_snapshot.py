@@ -46,6 +46,8 @@ class LoadedSnapshot(NamedTuple):
     warnings: tuple[str, ...] = ()
     unsupported_keys: frozenset[bytes] = frozenset()
     """The keys among `unsupported`."""
+    has_native_origin: bool = True
+    """As in `EtcdFile`."""
 
     @property
     def is_from_etcd(self) -> bool:
@@ -94,11 +96,11 @@ def load_native_or_etcd_snapshot(
                 "`etcdctl snapshot save`"
             )
         if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
-            machine, cluster_id, size, sha256, unsupported_reasons, warnings, unsupported_keys = read_etcd_file(
-                file.fileno(), on_progress, max_state_bytes
+            machine, cluster_id, size, sha256, unsupported, warnings, unsupported_keys, has_native_origin = (
+                read_etcd_file(file.fileno(), on_progress, max_state_bytes)
             )
             meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
-            return LoadedSnapshot(meta, machine, True, unsupported_reasons, warnings, unsupported_keys)
+            return LoadedSnapshot(meta, machine, True, unsupported, warnings, unsupported_keys, has_native_origin)
     return LoadedSnapshot(*load_native(path, on_progress=on_progress))
 
 

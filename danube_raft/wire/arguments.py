@@ -18,6 +18,7 @@ from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES
 from danube_raft.wire.limits import (
+    MAX_ADVANCED_ID,
     MAX_IDS_PER_ALLOCATION,
     MAX_INTEGER,
     MAX_KEY_BYTES,
@@ -34,7 +35,7 @@ from danube_raft.wire.limits import (
 Validator: TypeAlias = Callable[[str, Any], Any]
 
 COUNTERS_PREFIX = "/counters/"
-"""The counter NAME is the key `/counters/NAME`, which only `allocate_id` writes."""
+"""The counter NAME is the key `/counters/NAME`, which only `allocate_id` and `advance_counter` write."""
 USERS_PREFIX = "/danube-raft/users/"
 COUNTER_MARKER_KEYS_PREFIX = "/danube-raft/counters/"
 RESERVED_PREFIXES = (USERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX)
@@ -218,6 +219,12 @@ def check_id_count(arg_name: str, value: Any) -> None:
     """The number of IDs to allocate at once."""
     if type(value) is not int or not 1 <= value <= MAX_IDS_PER_ALLOCATION:
         raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_IDS_PER_ALLOCATION}")
+
+
+def check_advanced_id(arg_name: str, value: Any) -> None:
+    """The ID to which a counter advances."""
+    if type(value) is not int or not 1 <= value <= MAX_ADVANCED_ID:
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_ADVANCED_ID}")
 
 
 def check_lease_ids(arg_name: str, value: Any) -> None:

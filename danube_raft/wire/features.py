@@ -70,3 +70,7 @@ LARGE_REQUESTS: Final = 5
 """Requests and transactions above the `DEFAULT_` limits of `limits.py`, on nodes whose settings admit them."""
 MOVES_WITHOUT_RESTART: Final = 5
 """A running member may move to its updated peer URL. Earlier releases take it for a copy of its data directory."""
+
+# Release 0.6.0.
+COUNTER_JUMPS: Final = 6
+"""A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple, TypeAlias
 
-from danube_raft.wire import arguments, permissions
+from danube_raft.wire import arguments, features, permissions
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
@@ -136,6 +136,33 @@ class AllocateIdOp(Operation[AllocateIdResult], name="allocate_id", kind=WRITE, 
 
     counter: Annotated[str, arguments.check_counter_name]
     count: Annotated[int, arguments.check_id_count] = 1  # type: ignore[assignment]  # a field, not tuple.count
+
+    @property
+    def key(self) -> str:
+        """The key that stores the counter."""
+        return arguments.COUNTERS_PREFIX + self.counter
+
+    def required_permissions(self) -> RequiredPermissions:
+        return permissions.write_key(self.key, reveals_value=False)
+
+
+class AdvanceCounterResult(NamedTuple):
+    """The value of the counter afterwards."""
+
+    last_id: int
+
+
+class AdvanceCounterOp(
+    Operation[AdvanceCounterResult],
+    name="advance_counter",
+    kind=WRITE,
+    writes_data=True,
+    feature_level=features.COUNTER_JUMPS,
+):
+    """Skip the IDs of a counter up to `last_id`. Result: value of the counter, which never decreases."""
+
+    counter: Annotated[str, arguments.check_counter_name]
+    last_id: Annotated[int, arguments.check_advanced_id]
 
     @property
     def key(self) -> str:

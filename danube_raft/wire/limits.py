@@ -34,6 +34,8 @@ MAX_WATCH_POSITIONS = 1_000
 """Watches in one `watch_positions`."""
 MAX_PERMISSION_PATHS = 64
 """Paths in a user's read or write permission."""
+MAX_ADVANCED_ID = MAX_INTEGER // 2
+"""The highest ID to which the clock or a request can advance a counter at once, so that neither exhausts it."""
 MAX_IDS_PER_ALLOCATION = 1_000_000
 """IDs in one allocation from a counter."""
 MAX_LEASES_PER_COMMAND = 1_000

@@ -11,6 +11,7 @@ from kv_snapshots import encode_snapshot
 from danube_raft.errors import InvalidArgument, NewerFormat
 from danube_raft.kv import limits
 from danube_raft.kv.digests import Digests, Report
+from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 
@@ -42,7 +43,7 @@ def test_feature_level_is_persisted_and_never_decreases():
     driver.check_equal()
     assert encode_snapshot(driver.machine) != before
     assert restore([encode_snapshot(driver.machine)]).feature_level == NEXT_LEVEL
-    relocate(driver.machine, b"")
+    relocate(driver.machine, b"", RecoveryJump())
     assert driver.machine.feature_level == NEXT_LEVEL
 
 
@@ -164,7 +165,7 @@ def test_recovery_advances_counters_but_not_other_keys_under_their_prefix():
     store = store_at_level(2)
     store.execute("allocate_id", "shop")
     store.execute("put", "/counters/name", b"not a number")
-    relocate(store.machine, b"")
+    relocate(store.machine, b"", RecoveryJump())
     assert store.machine.history.records["/counters/name"][1] == b"not a number"
     assert int(store.machine.history.records["/counters/shop"][1]) > 1 << 32
 

@@ -8,6 +8,7 @@ from kv_snapshots import encode_snapshot
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
+from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec, feature_gate
@@ -218,5 +219,5 @@ def test_alarms_are_limited_persisted_and_cleared_by_recovery():
     restored = restore([encode_snapshot(store.machine)])
     assert restored.alarms.active == store.machine.alarms.active
     assert restored.alarms.is_out_of_space
-    relocate(restored, b"")
+    relocate(restored, b"", RecoveryJump())
     assert not restored.alarms.active

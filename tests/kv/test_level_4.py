@@ -15,6 +15,7 @@ from stepped_kv import batch, machine_after, members
 
 from danube_raft import errors
 from danube_raft.kv import limits
+from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
@@ -148,7 +149,7 @@ def test_recovery_raises_feature_level_to_latest_unless_pinned(level, is_held):
     key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
     machine = machine_after(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
-    relocate(machine, members(1, 9).payload)
+    relocate(machine, members(1, 9).payload, RecoveryJump())
     recovered = restore([encode_snapshot(machine)])
     assert recovered.feature_level == (level if is_held else limits.FEATURE_LEVEL)
     assert (recovered.unconfirmed_members, recovered.users.by_name["app"].write) == (set(), ("/a",))

@@ -12,6 +12,7 @@ from danube_raft.errors import InvalidArgument, NoSpace
 from danube_raft.etcd_file import buckets
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
 from danube_raft.kv import limits
+from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
@@ -154,7 +155,7 @@ def test_states_that_differ_only_in_quota_encode_differently():
 
 def test_recovered_store_keeps_its_quota_and_all_keys():
     machine = restore([encode_snapshot(store_over_quota().machine)])
-    relocate(machine, b"")
+    relocate(machine, b"", RecoveryJump())
     assert (machine.quota_bytes, machine.is_full, len(machine.history.records)) == (MIB, True, 5)
 
 

@@ -10,7 +10,8 @@ from kv_replica import random_entries
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT, relocate
+from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT, RecoveryJump
+from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import COUNTERS_PREFIX
@@ -31,7 +32,7 @@ def relocated_store(driver):
     """A copy of the state, relocated to a new cluster with two replicas."""
     new_store = Driver()
     new_store.machine = clone(driver.machine)
-    relocate(new_store.machine, NEW_CONFIGURATION)
+    relocate(new_store.machine, NEW_CONFIGURATION, RecoveryJump())
     new_store.twin = clone(new_store.machine)
     new_store.watches.attach(new_store.machine.history)
     new_store.now = driver.now
@@ -49,9 +50,9 @@ def test_restore_to_new_cluster_preserves_records_leases_and_sessions(seed, coun
         machine.apply(entry)
     before = clone(machine)
     after = machine
-    relocate(after, NEW_CONFIGURATION)
+    relocate(after, NEW_CONFIGURATION, RecoveryJump())
     assert dump(clone(after)) == dump(after)
-    assert after.revision == after.history.compaction_revision == before.revision + REVISION_AND_ID_INCREMENT
+    assert after.revision == after.history.compaction_revision == before.revision + FALLBACK_INCREMENT
     assert (after.applied_index, after.applied_term) == (before.applied_index, before.applied_term)
     assert after.configuration == NEW_CONFIGURATION
     assert after.origins == {}
@@ -63,11 +64,11 @@ def test_restore_to_new_cluster_preserves_records_leases_and_sessions(seed, coun
             continue
         assert new_record[VALUE] is not None
         assert record[VALUE] is not None
-        assert int(new_record[VALUE]) == int(record[VALUE]) + REVISION_AND_ID_INCREMENT
+        assert int(new_record[VALUE]) == int(record[VALUE]) + FALLBACK_INCREMENT
         assert (new_record[MOD_REVISION], new_record[VERSION]) == (after.revision, record[VERSION] + 1)
     assert dump(after)["leases"] == dump(before)["leases"]
     assert dump(after)["sessions"] == dump(before)["sessions"]
-    assert after.leases.next_id == before.leases.next_id + REVISION_AND_ID_INCREMENT
+    assert after.leases.next_id == before.leases.next_id + FALLBACK_INCREMENT
 
 
 @pytest.mark.parametrize("seed", range(20, 26))
@@ -79,7 +80,7 @@ def test_restore_to_new_cluster_never_reuses_revisions_or_ids(seed):
         old.apply(entry)
     new_store = Driver()
     new_store.machine = clone(old)
-    relocate(new_store.machine, NEW_CONFIGURATION)
+    relocate(new_store.machine, NEW_CONFIGURATION, RecoveryJump())
     new_store.twin = clone(new_store.machine)
     for entry in stream[150:]:
         old.apply(entry)
@@ -100,15 +101,15 @@ def test_old_cluster_revisions_raise_compacted():
         driver.execute("put", "/a", b"%d" % number)
     new_store = relocated_store(driver)
     last = driver.machine.revision
-    for revision in (1, last, last + 1, last + REVISION_AND_ID_INCREMENT - 1):
+    for revision in (1, last, last + 1, last + FALLBACK_INCREMENT - 1):
         with pytest.raises(Compacted):
             new_store.read("get", "/a", revision)
-    for start in (2, last, last + 1, last + REVISION_AND_ID_INCREMENT):
+    for start in (2, last, last + 1, last + FALLBACK_INCREMENT):
         with pytest.raises(Compacted):
             new_store.watch(start, "/a", start)
-    new_store.watch("new", "/a", last + REVISION_AND_ID_INCREMENT + 1)
+    new_store.watch("new", "/a", last + FALLBACK_INCREMENT + 1)
     new_store.execute("put", "/a", b"new")
-    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + REVISION_AND_ID_INCREMENT + 1]
+    assert [event[1][MOD_REVISION] for event in new_store.events()["new"]] == [last + FALLBACK_INCREMENT + 1]
 
 
 def test_cas_after_restore_rejects_revision_written_after_backup():
@@ -134,7 +135,7 @@ def test_retried_write_is_applied_once_after_restore_to_new_cluster():
     assert results is not None
     assert results[0][0] == 0
     assert new_store.value("/late") == b""
-    assert new_store.execute("allocate_id", "n")[0] == 3 + REVISION_AND_ID_INCREMENT + 1
+    assert new_store.execute("allocate_id", "n")[0] == 3 + FALLBACK_INCREMENT + 1
     new_store.check_equal()
 
 
@@ -177,9 +178,9 @@ def test_restore_to_new_cluster_caps_id_counter_at_max_integer():
 
 def test_restore_to_new_cluster_fails_if_lease_ids_are_exhausted():
     machine = Machine()
-    machine.leases = Leases.restore(MAX_INTEGER - REVISION_AND_ID_INCREMENT - 1, [])
+    machine.leases = Leases.restore(MAX_INTEGER - FALLBACK_INCREMENT - 1, [])
     with pytest.raises(InvalidArgument, match="too often"):
-        relocate(machine, NEW_CONFIGURATION)
+        relocate(machine, NEW_CONFIGURATION, RecoveryJump())
 
 
 def test_log_of_restored_cluster_continues_after_last_backed_up_entry():
@@ -187,7 +188,7 @@ def test_log_of_restored_cluster_continues_after_last_backed_up_entry():
     for entry in random_entries(20, 10):
         machine.apply(entry)
     after = clone(machine)
-    relocate(after, NEW_CONFIGURATION)
+    relocate(after, NEW_CONFIGURATION, RecoveryJump())
     assert after.apply(Entry(11, 2, KIND_BATCH, machine.cluster_ms, 1, (1, 1, 1), pack_batch(()))) == []
     assert all(record[KEY] == key for key, record in after.history.records.items())
 

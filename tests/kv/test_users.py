@@ -17,6 +17,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import limits
 from danube_raft.kv.permissions import EffectivePermissions, PathSet
+from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import Users, key_of_user
@@ -263,7 +264,7 @@ def test_users_survive_snapshot_and_recovery(store):
     copy = restore([encode_snapshot(store.machine)])
     assert dump(copy) == dump(store.machine)
     assert copy.users.by_key[KEY][:2] == ("u", "h")
-    relocate(copy, pack_configuration(Configuration()))
+    relocate(copy, pack_configuration(Configuration()), RecoveryJump())
     copy = restore([encode_snapshot(copy)])
     assert copy.users.by_key[KEY][:2] == ("u", "h")
 

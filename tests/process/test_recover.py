@@ -9,7 +9,7 @@ from real_cluster import RealCluster
 from real_node import RealNode
 
 from danube_raft.errors import Compacted
-from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
+from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT
 
 pytestmark = pytest.mark.process
 
@@ -47,8 +47,8 @@ def assert_recovered(node, old_state):
         for record in old_state["records"]:
             if not record.key.startswith("/counters/"):
                 assert records[record.key] == record
-        assert store.allocate_monotonic_id("ids") == old_state["last_id"] + REVISION_AND_ID_INCREMENT + 1
-        assert store.put("/k/1", "new").revision == old_state["revision"] + REVISION_AND_ID_INCREMENT + 2
+        assert store.allocate_monotonic_id("ids") > old_state["last_id"] + FALLBACK_INCREMENT
+        assert store.put("/k/1", "new").revision > old_state["revision"] + FALLBACK_INCREMENT
         with pytest.raises(Compacted):
             store.get("/k/1", revision=old_state["revision"])
         node.kill_all()

@@ -100,7 +100,7 @@ def test_recovery_as_root_gives_files_to_directory_owner(path):
     directory.acquire_for_recovery(expect_empty=False)
     try:
         state = read_data_dir(path, SavedIdentity(NODE, CLUSTER))
-        create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow)
+        create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", secrets.randbelow, wall_ms=0)
     finally:
         directory.release()
     assert (path / "set-aside").is_dir()

@@ -66,6 +66,7 @@ def dump(machine):
         "feature_level": machine.feature_level,
         "unconfirmed": sorted(machine.unconfirmed_members),
         "copies_users": machine.has_user_copies,
+        "new_counter_value": machine.new_counter_value,
         "quota": machine.stored_quota_bytes,
         "sessions": [
             (client_id, used_ms, floor, sorted(results.items()))

@@ -56,6 +56,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "delete_prefix": (("/a",), ("/a",)),
     "compare_and_swap": (("/a", None, b"v"), ("/a", None, b"v", None)),
     "allocate_id": (("t", 9), ("t", 9)),
+    "advance_counter": (("t", 90), ("t", 90)),
     "txn": (
         ((("version", "/a", 1),), (("put", "/a", b"v"),)),
         ((("version", "/a", 1),), (("put", "/a", b"v"),), ()),

@@ -49,6 +49,7 @@ STEP_CASES = [
 ]  # fmt: skip
 REQUEST_CASES = [
     *SHARED_CASES,
+    (("advance_counter", "name", 7), [on_key(WRITE, "/counters/name")]),
     (("put_with_ttl", "/key", b"/value", 7), [WRITE_KEY, READ_KEY]),
     (("compare_and_swap", "/key", b"/expected", b"/new"), [WRITE_KEY, READ_KEY]),
     (("lock", "/name", 7, 9, b"/value"), [on_prefix(WRITE, "/name/"), on_prefix(READ, "/name/")]),

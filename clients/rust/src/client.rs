@@ -280,7 +280,7 @@ impl Client {
         })
     }
 
-    /// Allocates the next unique ID from a counter. IDs start at 1.
+    /// Allocates the next unique ID from a counter. IDs start at 1, or higher in a recovered cluster.
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if no ID was allocated, and [`Error::Uncertain`] if the outcome is unknown.

@@ -69,7 +69,7 @@ from danube_raft.wire.cluster_operations import (
     UsageOp,
 )
 from danube_raft.wire.entry import MemberChangeRecord
-from danube_raft.wire.key_operations import AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
+from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
 from danube_raft.wire.status import (
     MemberChangeProgress,
     MemberStatus,
@@ -381,6 +381,14 @@ class MetadataStore(StoreBase):
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
         op = AllocateIdOp(counter=counter, count=count)
         return self._send(build_request(op, lambda result: result.first_id))
+
+    def advance_counter(self, counter: str, last_id: int) -> int:
+        """Skip the IDs of the named counter up to `last_id`, and return its value, which never decreases.
+
+        `last_id` is at most 2^52. Raises `ProtocolVersion` below feature level 6.
+        """
+        op = AdvanceCounterOp(counter=counter, last_id=last_id)
+        return self._send(build_request(op, lambda result: result.last_id))
 
     def txn(self, what: Txn) -> Outcome:
         """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.

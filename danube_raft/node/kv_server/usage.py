@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.wire.client import OP, Request, parse_operation
 from danube_raft.wire.declarations import WATCH, WRITE, Operation
-from danube_raft.wire.key_operations import AllocateIdOp, RangeOp
+from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, RangeOp
 from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import LONG_POLL_OPERATIONS, OPERATIONS
 from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
@@ -120,7 +120,7 @@ def request_key(request: Request) -> str:
             key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS_ROW
         case LockOp():
             key = op.name
-        case AllocateIdOp():
+        case AllocateIdOp() | AdvanceCounterOp():
             key = op.key
         case TxnOp() | ReadTxnOp():
             step_keys = (_first_key(parse_step(step)) for step in op.then + op.else_)

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
 from disk_calls import DiskCalls
+from recovery_clock import JUMP, WALL_MS
 from saved_snapshots import CHAIN, old_machine, save_snapshot
 from snapshot_store import flip_bit
 
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.recover import create_cluster, read_data_dir
 from danube_raft.offline.saved_snapshot import load_native, read_configuration
@@ -28,6 +28,8 @@ from danube_raft.storage.recovery import LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
+
+pytestmark = pytest.mark.usefixtures("recovery_clock")
 
 RAFT, CLIENT = "10.9.9.9:7650", "10.9.9.9:7750"
 OLD_IDENTITY = SavedIdentity(NODE, CLUSTER)
@@ -71,9 +73,9 @@ def read_identity(path):
 
 
 def assert_state(machine, expected):
-    """Assert that the keys are equal and that the revision has advanced by STEP."""
+    """Assert that the keys are equal and that the revision has jumped."""
     assert machine.history.records == expected.history.records
-    assert machine.revision == machine.history.compaction_revision == expected.revision + REVISION_AND_ID_INCREMENT
+    assert machine.revision == machine.history.compaction_revision == JUMP.revision_floor
     assert machine.applied_index == expected.applied_index
 
 
@@ -199,7 +201,7 @@ def test_recover_from_backup_creates_single_node_cluster(run, backup, tmp_path):
     machine = load_verified_state(path)
     # The rise from level 1 takes one revision, because it writes the store's own records.
     assert (old_state.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
-    assert machine.revision == old_state.revision + REVISION_AND_ID_INCREMENT + 1
+    assert machine.revision == JUMP.revision_floor + 1
     new_identity = read_identity(path)
     assert read_configuration(machine).members == (Member(new_identity.node_id, VOTER, RAFT, CLIENT, new_identity.key),)
     with closing(InspectedLog(path / "log")) as log:
@@ -274,7 +276,7 @@ def recover_unprompted(path):
     directory = RecoveredDir(path)
     directory.acquire_for_recovery(expect_empty=False)
     try:
-        create_cluster(directory, read_data_dir(path, OLD_IDENTITY), RAFT, CLIENT, lambda _: 100)
+        create_cluster(directory, read_data_dir(path, OLD_IDENTITY), RAFT, CLIENT, lambda _: 100, WALL_MS)
     finally:
         directory.release()
 

@@ -3,13 +3,13 @@
 import pytest
 from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from kv_driver import Driver
+from recovery_clock import DAY_MS, JUMP, WALL_MS
 
-from danube_raft.kv.relocation import REVISION_AND_ID_INCREMENT
 from danube_raft.offline.saved_snapshot import load_native
 
 
 @pytest.fixture
-def recover(run, tmp_path):
+def recover(run, tmp_path, recovery_clock):
     def call(file, *options):
         return run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(file), *options)
 
@@ -29,7 +29,7 @@ def test_snapshot_status_summarizes_etcd_file(run, tmp_path):
 
 @pytest.mark.parametrize(
     ("options", "revisions"),
-    [((), (4, 11)), (("--bump-revision",), (11 + REVISION_AND_ID_INCREMENT, 11 + REVISION_AND_ID_INCREMENT))],
+    [((), (4, 11)), (("--bump-revision",), (JUMP.revision_floor, JUMP.revision_floor))],
 )
 def test_recover_keeps_etcd_revisions_unless_bump_revision_is_given(recover, tmp_path, options, revisions):
     assert recover(extract_real_file(tmp_path), *options).code == 0
@@ -63,6 +63,33 @@ def test_recover_from_old_backup_never_reissues_ids(recover, tmp_path, through_e
     file = write_snapshot_file(tmp_path, driver.machine)
     assert recover(EditableFile(file).save() if through_etcd else file).code == 0
     machine = load_recovered_state(tmp_path)
-    assert int(machine.history.records["/counters/ids"][1]) == 50 + REVISION_AND_ID_INCREMENT
-    assert machine.leases.next_id == 2 + REVISION_AND_ID_INCREMENT
-    assert machine.revision == (3 if through_etcd else 2 + REVISION_AND_ID_INCREMENT)
+    assert int(machine.history.records["/counters/ids"][1]) == JUMP.id_floor
+    assert machine.leases.next_id == machine.new_counter_value == JUMP.id_floor
+    assert machine.revision == (3 if through_etcd else JUMP.revision_floor)
+
+
+def test_counters_start_at_one_after_a_migration_from_etcd(recover, tmp_path):
+    assert recover(extract_real_file(tmp_path)).code == 0
+    assert load_recovered_state(tmp_path).new_counter_value == 0
+
+
+@pytest.mark.parametrize(
+    ("wall_ms", "cause"),
+    [
+        (DAY_MS, "cannot be right"),
+        (3 * WALL_MS, "cannot be right"),
+        (WALL_MS - 2 * DAY_MS, "before the time of this state"),
+        (WALL_MS - 1, "ahead of that time in /counters/ids"),
+        (WALL_MS + 1, ""),
+    ],
+)
+def test_recover_warns_of_a_wrong_clock_and_still_advances(recover, tmp_path, recovery_clock, wall_ms, cause):
+    driver = Driver()
+    driver.execute("advance_counter", "ids", JUMP.id_floor)
+    driver.machine.history.put(None, ("/a", b"", 3, 3, 1, 0, WALL_MS - DAY_MS))
+    recovery_clock(wall_ms)
+    result = recover(write_snapshot_file(tmp_path, driver.machine))
+    assert (result.code, cause in result.err, "clock" in result.err) == (0, True, bool(cause))
+    machine = load_recovered_state(tmp_path)
+    assert JUMP.id_floor < int(machine.history.records["/counters/ids"][1]) <= JUMP.id_floor + 2**32
+    assert 2**32 < machine.revision < 2 * JUMP.revision_floor

@@ -6,6 +6,8 @@ import json
 import sys
 
 import pytest
+from real_node import RealNode
+from release import load_release
 
 from danube_raft import MetadataStore
 from danube_raft.kv.users import User
@@ -63,7 +65,7 @@ def test_missing_dump_file_is_named_in_error(run):
 @pytest.mark.slow
 def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp_path):
     """No ID that the old cluster allocated is allocated again."""
-    high_id = 5_000_000_000  # a cluster that was recovered from a backup continues 2^32 higher
+    high_id = 63_000_000_000_000  # as in a cluster that was recovered from a backup
     file = tmp_path / "export.json"
     file.write_text(dump_text(dump_entry(b"/counters/fe-far", b"%d" % high_id), dump_entry(b"/counters/fe/near", b"7")))
     with MetadataStore(live_node.endpoint) as store:
@@ -74,9 +76,21 @@ def test_import_advances_counters_and_never_lowers_them(live_node, run_live, tmp
         assert store.allocate_monotonic_id("fe-far") == high_id + 1
 
 
+@pytest.mark.process
+def test_import_below_level_6_allocates_ids_and_names_its_limit(run, tmp_path):
+    file = tmp_path / "export.json"
+    file.write_text(dump_text(dump_entry(b"/counters/far", b"9" * 14), dump_entry(b"/counters/near", b"600000000")))
+    node = RealNode(tmp_path / "data")
+    node.environment |= load_release("0.5.0").variables
+    with node, node.store() as store:
+        result = run("--endpoints", node.endpoint, "import", str(file))
+        assert (result.code, "feature level 6" in result.err) == (1, True), result.err
+        assert store.allocate_monotonic_id("near") == 600_000_001
+
+
 def test_import_rejects_oversized_or_unnamed_counters(run_live, tmp_path):
     file = tmp_path / "export.json"
-    names = [dump_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((13, 5_000))]
+    names = [dump_entry(b"/counters/fe-%d" % each, b"9" * digits) for each, digits in enumerate((16, 5_000))]
     file.write_text(dump_text(*names, dump_entry(b"/counters/", b"1")))
     result = run_live("import", str(file), "-o", "json")
     assert (result.code, result.json["imported"], len(result.json["refused"])) == (1, 0, 3)

@@ -151,7 +151,7 @@ class Scenario:
             state.machine.set_feature_level(3)
         directory.acquire_for_recovery(expect_empty=True)
         try:
-            create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange)
+            create_cluster(directory, state, "127.0.0.1:1", "127.0.0.1:2", rng.randrange, wall_ms=0)
         finally:
             directory.release()
         self._start_node()

@@ -46,7 +46,7 @@ NO_PERMISSIONS, READER, WRITER, ADMIN_LEVEL = range(4)
 REQUIRED_LEVEL = {
     **dict.fromkeys(
         ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock",
-         "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
+         "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", "advance_counter"),
         WRITER,
     ),
     **dict.fromkeys(
@@ -180,6 +180,7 @@ FORBIDDEN_STEPS = {
     "delete_prefix": ("/theirs/",),
     "delete_range": ("/theirs/", "/theirs/~"),
     "allocate_id": ("theirs",),
+    "advance_counter": ("theirs", 5),
     "get": ("/theirs/x",),
     "range": ("/theirs/",),
 }

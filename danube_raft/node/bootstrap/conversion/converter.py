@@ -6,6 +6,7 @@ It writes only to `store_path`, so it can be killed at any time.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -84,13 +85,18 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
         report(WARNING, quota_warning)
     machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
+    state = SurvivingState(
+        machine, position, StateTime(), continues_revisions=True, has_native_origin=etcd_file.has_native_origin
+    )
+    wall_ms = time.time_ns() // 1_000_000
+    for warning in state.list_clock_warnings(wall_ms):
+        report(WARNING, warning)
     store_path = Path(task.store_path)
     with convert_os_errors(store_path, "write the converted data to"):
         with suppress(FileNotFoundError):
             shutil.rmtree(store_path)
         DISK.make_directory(store_path)
-        state = SurvivingState(machine, position, StateTime(), continues_revisions=True)
-        write_store(store_path, state, SavedIdentity(task.node_id, task.cluster_id), task.configuration)
+        write_store(store_path, state, SavedIdentity(task.node_id, task.cluster_id), task.configuration, wall_ms)
         sync_directory(store_path)
     return machine.revision
 

@@ -19,6 +19,8 @@ const MAX_BATCH_KEYS: usize = 100;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The nodes' limit for one allocation.
 const MAX_IDS_PER_ALLOCATION: u64 = 1_000_000;
+/// In a cluster that `node recover` has created, even a new counter starts above this ID.
+const MIN_RECOVERED_ID: u64 = 1 << 32;
 /// An import takes one round, or one for each allocation of its largest counter.
 const MAX_IMPORT_ROUNDS: usize = 100;
 
@@ -107,6 +109,9 @@ impl Destination {
                 ),
                 None => (Condition::absent(&key), Some(0)),
             };
+            if last_allocated_id >= Some(last_id.max(MIN_RECOVERED_ID)) {
+                continue;
+            }
             let missing_id_count =
                 last_allocated_id.and_then(|last_allocated_id| last_id.checked_sub(last_allocated_id));
             let missing_id_count = missing_id_count.with_context(|| foreign_metadata_message(&key))?;
