@@ -30,3 +30,9 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
         {(member_id, kind) for member_id, kind in status.get("alarms", ())}
         | {(to_member_id(status, full_node_id), NO_SPACE_ALARM) for full_node_id in full_node_ids}
     )
+
+
+def find_blocking_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
+    """Return the alarms that stop writes at a node. A follower's full disk stops only the writes of its own clients."""
+    low_space_node_ids = {node_id, status["leader_id"]} & set(status.get("low_space_node_ids", ()))
+    return find_alarms({**status, "low_space_node_ids": list(low_space_node_ids)}, node_id)

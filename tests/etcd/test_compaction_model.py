@@ -17,7 +17,7 @@ from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
 from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.handler import LOG
-from danube_raft.wire.client import REPLY_STATUS
+from danube_raft.wire.client import REPLY_NODE_ID, REPLY_STATUS
 from danube_raft.wire.local import FreeSpace
 from danube_raft.wire.records import KEY, VALUE
 
@@ -131,3 +131,23 @@ def test_compaction_frees_space_and_drops_only_the_named_history(seed):
                 assert {record[KEY]: record[VALUE] for record in records} == model.states[revision]
     node.close()
     assert outcomes & {"last revision", "earlier revisions"}
+
+
+@pytest.mark.parametrize(
+    ("low_nodes", "compaction_revision"), [(["other follower"], 3), (["this follower"], 3), (["leader"], 4)]
+)
+def test_low_disk_of_a_follower_keeps_the_named_revision(monkeypatch, low_nodes, compaction_revision):
+    node, parse_status = SteppedNode(), kv.parse_status
+    node.advance(3_000)
+    for _ in range(4):
+        node.call("put", "/a", b"")
+
+    def parse_status_of_follower(reply):
+        node_ids = {"this follower": reply[REPLY_NODE_ID], "other follower": 1001, "leader": 1002}
+        low_node_ids = [node_ids[name] for name in low_nodes]
+        return parse_status(reply) | {"leader_id": node_ids["leader"], "low_space_node_ids": low_node_ids}
+
+    monkeypatch.setattr(kv, "parse_status", parse_status_of_follower)
+    assert serve_compact(node, 4) is None
+    assert node.machine.history.compaction_revision == compaction_revision
+    node.close()

@@ -253,6 +253,11 @@ def test_every_port_shows_a_full_member_as_etcd_does(tmp_path, find_executable, 
             healthy = {"put a b": "(0, ['OK'])", "/health": etcd_without_space["/health?exclude=NOSPACE"]}
             expected = etcd_without_space | (healthy if accepts_writes else {})
             assert observe(find_executable, address) == expected
+        for address in addresses if resource == "disk" else ():
+            revision = post_json(addresses[0], "kv/put", key="YQ==")["header"]["revision"]
+            post_json(addresses[0], "kv/put", key="YQ==")
+            assert "header" in post_json(address, "kv/compaction", revision=revision)
+            assert post_json(addresses[0], "kv/range", key="YQ==", revision=revision)["count"] == "1"
         assert run(find_executable("bin/etcdctl"), f"--endpoints={addresses[0]}", "alarm", "disarm").returncode == 0
         assert list_alarms(addresses[0])
         report = full_node.run("--endpoints", full_node.endpoint, "doctor").stdout

@@ -178,6 +178,9 @@ def remove_leader(launcher):
         return {reported_leader(address) for address in launcher.addresses.values()} == {launcher.ids["b"]}
 
     until(has_moved, "b to lead", START_S)
+    launcher.record(
+        "move the leader", launcher.call("b", "maintenance/transfer-leadership", targetID=launcher.ids["b"])
+    )
     launcher.record_ids("IDs after the move", "a")
     # kubeadm sends the removal to the member that it removes.
     launcher.record("remove", launcher.call("b", "cluster/member/remove", ID=launcher.ids["b"]))

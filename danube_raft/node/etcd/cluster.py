@@ -285,6 +285,7 @@ def promote_member(timeout_ms: int, request: Any) -> Procedure:
 
 
 def move_leader(timeout_ms: int, request: Any) -> Procedure:
-    """Serve MoveLeader."""
+    """Serve MoveLeader. As in etcd, the response has no header."""
     change = ChangeEtcdMembersOp(action="transfer", member_id=request.targetID)
-    return with_header(messages.MoveLeaderResponse(), (yield from _MemberChange(change, timeout_ms).run()))
+    yield from _MemberChange(change, timeout_ms).run()
+    return messages.MoveLeaderResponse()

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from danube_raft.errors import RequestTooLarge
 from danube_raft.grpc.call import Status
-from danube_raft.node.alarms import find_alarms
+from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.node.etcd import messages, turns
 from danube_raft.node.etcd.chunks import ChunkedMessage
 from danube_raft.node.etcd.large_reads import Reading, has_result, read_in_one_reply, read_in_pages, take_turn_for_write
@@ -35,7 +35,7 @@ from danube_raft.node.etcd.turns import LONG_LANE, TakeTurn
 from danube_raft.wire import features
 from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
-from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
@@ -367,8 +367,8 @@ def compact(request: Any) -> Procedure:
     """Serve Compact. etcd can still read and watch the compaction revision itself, whereas a native watch starts after
     it. The node therefore keeps one more revision.
 
-    Unlike etcd's, that revision holds the values that it replaced. So it is compacted too during the alarm NOSPACE,
-    when an operator expects a delete and a compaction to free the space, and no later revision may be possible.
+    Unlike etcd's, that revision holds the values that it replaced. So it is compacted too while the whole cluster
+    lacks space, when an operator expects a delete and a compaction to free it, and no later revision may be possible.
     """
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
@@ -380,7 +380,7 @@ def compact(request: Any) -> Procedure:
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
     if request.revision > reply[REPLY_REVISION]:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
-    lacks_space = any(kind == NO_SPACE_ALARM for _, kind in find_alarms(status, reply[REPLY_NODE_ID]))
+    lacks_space = any(kind == NO_SPACE_ALARM for _, kind in find_blocking_alarms(status, status["leader_id"]))
     target_revision = request.revision if lacks_space else request.revision - 1
     compaction_revision = status["compaction_revision"]
     if request.revision < 0 or (compaction_revision and target_revision <= compaction_revision):

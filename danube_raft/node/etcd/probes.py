@@ -17,7 +17,7 @@ from urllib.parse import parse_qs
 
 from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.grpc.exchange import Exchange
-from danube_raft.node.alarms import find_alarms
+from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
@@ -143,9 +143,8 @@ def serve(exchange: Exchange, path: str, client: Client | None, has_leader: bool
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
     status_reply = yield NodeRequest(StatusOp())
     status, node_id = parse_status(status_reply), status_reply[REPLY_NODE_ID]
-    # A follower's full disk stops only the writes of its own clients. A load balancer must keep the other members.
-    status["low_space_node_ids"] = list({node_id, status["leader_id"]} & set(status.get("low_space_node_ids", ())))
-    for _, kind in find_alarms(status, node_id):
+    # A load balancer must keep the members that still accept writes.
+    for _, kind in find_blocking_alarms(status, node_id):
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
