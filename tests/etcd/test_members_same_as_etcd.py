@@ -179,7 +179,8 @@ def remove_leader(launcher):
 
     until(has_moved, "b to lead", START_S)
     launcher.record(
-        "move the leader", launcher.call("b", "maintenance/transfer-leadership", targetID=launcher.ids["b"])
+        "move the leader",
+        post_json(launcher.addresses["b"], "maintenance/transfer-leadership", targetID=launcher.ids["b"]),
     )
     launcher.record_ids("IDs after the move", "a")
     # kubeadm sends the removal to the member that it removes.
