@@ -34,7 +34,7 @@ def check_options(options: EtcdOptions, client_certificate: str, log_file: str) 
     with findings.guard():
         config = build_config(options, findings.guard)
         findings.facts.append(f"flags: {len(options.values)} specified, for member {config.member_name}")
-        check_swap(config, findings, client_certificate, options["wal-dir"])
+        check_swap(config, findings, client_certificate)
     findings.warnings[:0] = options.warnings
     findings.obstacles = [name_flags_in_error(options, obstacle) for obstacle in dict.fromkeys(findings.obstacles)]
     return findings

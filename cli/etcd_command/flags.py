@@ -105,7 +105,7 @@ FEATURE_GATES = {
     "LeaseCheckpoint": "The remaining time of a lease is always replicated.",
     "LeaseCheckpointPersist": "The remaining time of a lease is always durable.",
     "PriorityRequest": "It tunes the admission of requests inside etcd.",
-    "SetMemberLocalAddr": "The kernel selects the source address of connections to peers.",
+    "SetMemberLocalAddr": "If a peer rejects the kernel's source address, a node dials from its advertised address.",
     "StopGRPCServiceOnDefrag": "The store needs no defragmentation.",
     "TxnModeWriteWithSharedBuffer": "It tunes etcd's storage engine.",
 }
@@ -123,6 +123,8 @@ _TRANSLATED_FLAGS = (
     _translated("version", BOOL, "", "Prints the version of the etcd API, then the version of danube-raft.", "false"),
     _translated("name", TEXT, "member_name", default="default"),
     _translated("data-dir", PATH, "data_dir", "The default is `NAME.etcd`. Data that etcd left there is converted."),
+    _copied("wal-dir", PATH, "etcd_wal_dir",
+        note="The conversion reads etcd's WAL there. The node's own log is always in the data directory."),
     _translated("listen-client-urls", URLS, "etcd_listen", default="http://localhost:2379"),
     _translated("listen-client-http-urls", URLS, "etcd_http_listen"),
     _translated("advertise-client-urls", URLS, "etcd_advertise", default="http://localhost:2379"),
@@ -179,7 +181,8 @@ _TRANSLATED_FLAGS = (
     _copied("peer-crl-file", PATH, "raft_crl_file", Scope.PEER_TLS),
     _copied("peer-cert-allowed-cn", LIST, "raft_allowed_cns", Scope.PEER_TLS),
     _copied("peer-cert-allowed-hostname", LIST, "raft_allowed_hostnames", Scope.PEER_TLS),
-    _copied("peer-skip-client-san-verification", BOOL, "raft_skip_client_san", Scope.PEER_TLS),
+    _copied("peer-skip-client-san-verification", BOOL, "raft_skip_client_san", Scope.PEER_TLS,
+        "As in etcd, it is implied without `--peer-trusted-ca-file` and `--peer-client-cert-auth`."),
     _copied("peer-auto-tls", BOOL, "raft_auto_tls", Scope.PEER_TLS),
     _translated("log-level", _LOG_LEVELS, "log_level", "The levels above `error` mean `error`.", "info"),
     _translated("debug", BOOL, "log_level", "Selects the level `debug`.", "false"),
@@ -190,9 +193,6 @@ _TRANSLATED_FLAGS = (
 )
 
 _REJECTED_FLAGS = (
-    _rejected("wal-dir", PATH,
-        "The log is always in the data directory. Stop etcd, move the files of its WAL to `member/wal` in the data "
-        "directory, and remove the flag."),
     _rejected("force-new-cluster", BOOL,
         "A flag that stays in a unit file must not drop members. Stop all members, run "
         "`danube-raft node recover --data-dir DIR` once, and start this member without the flag."),

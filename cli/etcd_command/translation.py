@@ -53,10 +53,13 @@ def build_config(options: EtcdOptions, guard: Guard = nullcontext) -> Config:
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
-    effective_data_dir = os.environ.get(f"{ENV_PREFIX}DATA_DIR", file_settings.values.get("data_dir", data_dir))
     is_new_member, stored = False, None
     with guard():
-        is_new_member, stored = _inspect_data_dir(options, effective_data_dir)
+        is_new_member, stored = _inspect_data_dir(
+            options,
+            _effective_path("data_dir", data_dir, file_settings),
+            _effective_path("etcd_wal_dir", options["wal-dir"], file_settings),
+        )
     settings = translate(options, is_new_member, guard, stored)
     settings["data_dir"] = data_dir
     config = load(own_file, base_values=settings, file_settings=file_settings, guard=guard)
@@ -75,16 +78,20 @@ def _is_overridden(config: Config, setting: str, value: Any) -> bool:
     return bool(getattr(config, setting) != value)
 
 
-def _inspect_data_dir(options: EtcdOptions, raw_data_dir: Any) -> tuple[bool, StoredAddresses | None]:
-    """Return whether the member is new, and the addresses that it has stored."""
+def _effective_path(setting: str, flag_value: str, file_settings: FileSettings) -> str:
+    value = os.environ.get(ENV_PREFIX + setting.upper(), file_settings.values.get(setting, flag_value))
     try:
-        data_dir = ConvertedDir(parse_setting("data_dir", "str", raw_data_dir))
+        return str(parse_setting(setting, "str", value))
     except ValueError as error:
-        raise ConfigInvalid(f"data_dir = {raw_data_dir!r}: {error}") from None
-    if data_dir.is_new_member():
+        raise ConfigInvalid(f"{setting} = {value!r}: {error}") from None
+
+
+def _inspect_data_dir(options: EtcdOptions, data_dir: str, wal_dir: str) -> tuple[bool, StoredAddresses | None]:
+    """Return whether the member is new, and the addresses that it has stored."""
+    if ConvertedDir(data_dir).is_new_member():
         return True, None
     try:
-        return False, read_stored_addresses(data_dir.path)
+        return False, read_stored_addresses(data_dir, wal_dir)
     except Fatal as error:
         # The node's start repairs the directory or rejects it, with the remedy.
         options.warnings.append(f"cannot read the stored peer URLs, so the --initial-* flags apply: {error.message}")
@@ -111,6 +118,10 @@ def translate(
     for step in fallible_steps:
         with guard():
             settings |= step(options)
+    verifies_dialers = options["peer-trusted-ca-file"] or options.values.get("peer-client-cert-auth")
+    if Scope.PEER_TLS in scopes and options["peer-cert-file"] and not verifies_dialers:
+        # etcd requests no certificate of a dialer then, so the certificates need not name the source addresses.
+        settings["raft_skip_client_san"] = True
     return {
         **settings,
         **_copy_flags(options, scopes),

@@ -43,6 +43,7 @@ _TRUE_WORDS, _FALSE_WORDS = (
 )
 PATH_SETTINGS = (
     "data_dir",
+    "etcd_wal_dir",
     "cluster_key_file",
     "raft_cert_file",
     "raft_key_file",

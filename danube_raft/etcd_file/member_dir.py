@@ -159,19 +159,46 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None, *, is_live
 
     Raises DataDirInUse if etcd is running, Corrupt, NewerFormat, ConfigInvalid or OSError.
     """
-    wal_dir, snap_dir = wal_dir or member_dir / "wal", member_dir / "snap"
+    found_dir, snap_dir = _locate_wal(member_dir, wal_dir), member_dir / "snap"
     with _open_database(snap_dir / DATABASE_NAME, is_live):
-        return _replay_from_newest_snapshot(
-            snap_dir, wal_dir, partial(_inspect_from_snapshot, snap_dir, is_live=is_live)
+        if not is_live:
+            _check_wal_is_unused(found_dir)
+        report = _replay_from_newest_snapshot(
+            snap_dir, found_dir, partial(_inspect_from_snapshot, snap_dir, is_live=is_live)
         )
+    is_unused_restore = report.initial_data_sha256 and not report.is_log_behind_database
+    if wal_dir not in (None, found_dir) and not is_unused_restore:
+        raise Corrupt(
+            f"{wal_dir} has no WAL, and the WAL in {found_dir} may be outdated: specify the --wal-dir with which etcd "
+            "last ran, and check that its volume is mounted"
+        )
+    return report
 
 
-def read_members(member_dir: Path) -> tuple[int, tuple[StoredMember, ...]]:
+def _locate_wal(member_dir: Path, wal_dir: Path | None) -> Path:
+    """A restore writes the WAL to `member/wal` unless it is given `--wal-dir` too."""
+    default_dir = member_dir / "wal"
+    return wal_dir if wal_dir and (wal.list_segments(wal_dir) or not wal.list_segments(default_dir)) else default_dir
+
+
+def _check_wal_is_unused(wal_dir: Path) -> None:
+    """A copy of a data directory may still lead to the original's WAL, by a link or by `--wal-dir`."""
+    for segment in wal.list_segments(wal_dir)[-1:]:
+        with segment.path.open("rb") as file:
+            try:
+                fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except (BlockingIOError, PermissionError):
+                raise DataDirInUse(f"a running etcd has locked {segment.path}; stop etcd first") from None
+
+
+def read_members(member_dir: Path, wal_dir: Path | None = None) -> tuple[int, tuple[StoredMember, ...]]:
     """Return the member's own ID and the members after all committed changes. etcd may be running.
 
     Raises Corrupt, ConfigInvalid or OSError.
     """
-    return _replay_from_newest_snapshot(member_dir / "snap", member_dir / "wal", _read_members_from_snapshot)
+    return _replay_from_newest_snapshot(
+        member_dir / "snap", _locate_wal(member_dir, wal_dir), _read_members_from_snapshot
+    )
 
 
 def _read_members_from_snapshot(
@@ -191,7 +218,7 @@ def _replay_from_newest_snapshot(
     """`replay` returns None if the WAL has not adopted the snapshot."""
     segments = wal.list_segments(wal_dir)
     if not segments:
-        raise Corrupt(f"{wal_dir} has no WAL; if etcd ran with --wal-dir, move that directory there")
+        raise Corrupt(f"{wal_dir} has no WAL; specify etcd's --wal-dir, and check that its volume is mounted")
     # Like etcd, fall back to an older snapshot. That is safe, because a gap in the log raises Corrupt.
     first_error = None
     for path in (*list_raft_snapshots(snap_dir), None):

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.config import Config, x509
-from danube_raft.config.addresses import certificate_name
+from danube_raft.config.addresses import certificate_name, is_loopback
 from danube_raft.config.certificate_faults import (
     EXPIRED_CODE,
     NOT_YET_VALID_CODE,
@@ -30,6 +30,7 @@ from danube_raft.config.peer_certificates import build_peer_context, own_certifi
 from danube_raft.config.peer_urls import configured_etcd_member, list_dial_addresses
 from danube_raft.config.tls_context import create_lenient_client, present_chain
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import lookup
 from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection
 
 MAX_HANDSHAKE_ROUND_TRIPS = 4
@@ -47,12 +48,14 @@ class CertificateObstacle(NamedTuple):
     """False if the outcome depends on the settings of another host, so that the obstacle is only a warning."""
     is_expired: bool = False
     """A starting node waits for the renewal of its peer certificate, because it reloads the file."""
+    is_likely: bool = False
+    """Uncertain, but a healthy etcd is no evidence against it, because etcd has no such rule."""
 
 
 def find_certificate_obstacles(
     config: Config, client_cert_file: str = "", *, has_peers: bool = True
 ) -> list[CertificateObstacle]:
-    """Check the node's certificates and an etcd client's, whose private key is not needed. Only reads files.
+    """Check the node's certificates and an etcd client's, whose private key is not needed. Changes nothing.
 
     `config.raft_address` must be the address that the other members dial. Without `has_peers`, no obstacle of a peer
     certificate is certain, because a single member makes no handshake.
@@ -86,9 +89,10 @@ def _check_peer_certificates(config: Config, has_peers: bool) -> Iterator[Certif
     for is_listener in (True, False):
         setting = f"{own_certificate_prefix(config, is_listener=is_listener)}_cert_file"
         path = getattr(config, setting)
-        for cause, is_certain, is_expired in _list_peer_faults(config, path, is_listener):
+        for cause, is_certain, is_expired, is_likely in _list_peer_faults(config, path, is_listener):
             verb = "reject" if is_certain else "with this node's settings reject"
-            yield CertificateObstacle(f"peers {verb} {setting} = {path!r}{cause}", is_certain and has_peers, is_expired)
+            message = f"peers {verb} {setting} = {path!r}{cause}"
+            yield CertificateObstacle(message, is_certain and has_peers, is_expired, is_likely and has_peers)
 
 
 def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[CertificateObstacle]:
@@ -122,6 +126,19 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         yield CertificateObstacle(f", {mismatches[0]}")
     if rejection := describe_rejection(config, session):
         yield CertificateObstacle(f", {rejection}", is_certain=False)
+    elif config.raft_client_cert_file and not is_listener:
+        yield from _list_address_faults(config, session, addresses)
+
+
+def _list_address_faults(
+    config: Config, session: ssl.SSLObject, addresses: tuple[str, ...]
+) -> Iterator[CertificateObstacle]:
+    """A peer matches a waiting node's client certificate against the address that it has dialed."""
+    routes = [(certificate_name(ip), certificate_name(address)) for address in addresses for ip in lookup(address)]
+    if routes and all(rejections := [describe_rejection(config, session, ip, host) for ip, host in routes]):
+        # A host often resolves its own name to a loopback address, unlike its peers.
+        is_likely = all(is_loopback(host) or not is_loopback(ip) for ip, host in routes)
+        yield CertificateObstacle(f", {rejections[0]}", is_certain=False, is_likely=is_likely)
 
 
 def _check_port(config: Config, client_cert_file: str) -> Iterator[CertificateObstacle]:

@@ -242,7 +242,10 @@ def _prepare_member_dir(
     config: Config, stop_descriptors: tuple[int, ...], known_keys: tuple[ClusterKey, ...], view: NodeView
 ) -> bool:
     """Move, convert or create the store in `member`. False if the node was stopped first. Raises Fatal."""
-    data_dir = ConvertedDir(config.data_dir)
+    data_dir = ConvertedDir(config.data_dir, config.etcd_wal_dir)
+    data_dir.check_wal_dir()
+    if data_dir.wal_dir:
+        log.info("the node's log is in %s, not in etcd's WAL directory %s", data_dir.store.log_path, data_dir.wal_dir)
     if config.expect_data and data_dir.is_new_member():
         DataDir(locate_store(config.data_dir)).check_has_data()
     data_dir.acquire_for_conversion(DATA_DIR_LOCK_WAIT_MS)
@@ -376,7 +379,7 @@ def _supervise(
 
         probe_process.close()
         if data_dir.path != Path(config.data_dir):
-            ConvertedDir(config.data_dir).fence_store()
+            ConvertedDir(config.data_dir, config.etcd_wal_dir).fence_store()
         running.enter_context(schedule_backups(config, view))
         is_embedded = application_pipe is not None
         Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server).run()

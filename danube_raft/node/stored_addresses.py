@@ -31,11 +31,11 @@ class StoredAddresses(NamedTuple):
     other_addresses: tuple[str, ...] = ()
 
 
-def read_stored_addresses(path: str | Path) -> StoredAddresses:
+def read_stored_addresses(path: str | Path, etcd_wal_dir: str = "") -> StoredAddresses:
     """Read the addresses in a data directory. Raises Fatal."""
-    data_dir = ConvertedDir(path)
+    data_dir = ConvertedDir(path, etcd_wal_dir)
     if data_dir.needs_conversion():
-        return _read_etcd_addresses(data_dir.member_dir)
+        return _read_etcd_addresses(data_dir.member_dir, data_dir.wal_dir)
     store = DataDir(locate_store(path))
     identity = store.last_known_identity()
     if identity is None:
@@ -55,11 +55,11 @@ def read_stored_addresses(path: str | Path) -> StoredAddresses:
     return StoredAddresses(configuration.peer_urls(own_member.node_id), own_member.raft_addr, other_addresses)
 
 
-def _read_etcd_addresses(member_dir: Path) -> StoredAddresses:
+def _read_etcd_addresses(member_dir: Path, wal_dir: Path | None) -> StoredAddresses:
     from danube_raft.etcd_file.member_dir import read_members  # noqa: PLC0415 -- only a conversion needs it
 
     with convert_os_errors(member_dir, "read"):
-        own_id, members = read_members(member_dir)
+        own_id, members = read_members(member_dir, wal_dir)
     urls_by_id = {member.member_id: member.peer_urls for member in members}
     own_urls = urls_by_id.pop(own_id, ())
     return StoredAddresses(own_urls, "", tuple(map(first_peer_address, urls_by_id.values())))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import resource
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,7 +20,7 @@ from typing import NamedTuple
 
 import psutil
 
-from danube_raft.config import MIB, WILDCARD_HOSTS, Config, is_loopback, normalize_addresses
+from danube_raft.config import MIB, WILDCARD_HOSTS, Config, normalize_addresses
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import check_can_start_empty, list_dial_addresses
@@ -31,18 +32,23 @@ from danube_raft.node.bootstrap.conversion import forecast
 from danube_raft.node.bootstrap.conversion.handler import list_member_urls
 from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
 from danube_raft.node.certificate_check import find_certificate_obstacles
-from danube_raft.node.key_delivery.channel import NotListening, connect
+from danube_raft.node.key_delivery.channel import NotListening, connect, is_local_connection
+from danube_raft.node.key_delivery.listeners import fetch_etcd_cluster
 from danube_raft.node.memory_budget import IDLE_BYTES, OVERHEAD_BYTES, apply_limit_setting
 from danube_raft.node.start import check_port_is_free, check_prerequisites, resolve_config
+from danube_raft.node.system.descriptors import max_etcd_connections
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory
 from danube_raft.node.system.syscall_filter import check_syscall_filter, check_unit_syscall_filter
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.storage import store_migration
-from danube_raft.storage.converted_dir import ConvertedDir
+from danube_raft.storage.converted_dir import ConvertedDir, nearest_existing_path
 from danube_raft.storage.data_dir import DataDir, locate_store
 from danube_raft.storage.etcd_fence import DATABASE, has_etcd_data
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.ownership import user_name
+
+ETCD_RESERVED_DESCRIPTORS = 150
+"""Each listener of etcd accepts this many clients fewer than the limit on open files."""
 
 
 @dataclass
@@ -79,10 +85,17 @@ class _Occupant(NamedTuple):
                 return any(link.laddr[1:] == (port,) for each in processes for link in each.net_connections("tcp"))
         return True
 
+    def count_clients(self, ports: set[str]) -> int:
+        """Count the connections that the process has accepted on these ports; 0 if its sockets are not visible."""
+        with suppress(psutil.Error, OSError):
+            links = psutil.Process(self.pid).net_connections("tcp") if self.pid else []
+            return sum(1 for link in links if link.laddr and link.raddr and str(link.laddr[1]) in ports)
+        return 0
 
-def check_swap(config: Config, findings: Findings, client_certificate: str = "", wal_dir: str = "") -> None:
-    """Add to `findings` what a start with these settings would meet. `wal_dir` is etcd's `--wal-dir`."""
-    guard, data_dir = findings.guard, ConvertedDir(config.data_dir)
+
+def check_swap(config: Config, findings: Findings, client_certificate: str = "") -> None:
+    """Add to `findings` what a start with these settings would meet."""
+    guard, data_dir = findings.guard, ConvertedDir(config.data_dir, config.etcd_wal_dir)
     with guard():
         config = resolve_config(config, umask=0o077)
     with guard():
@@ -94,18 +107,24 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "",
     with guard():
         _check_permissions(data_dir, findings)
     with guard():
-        report = _check_layout(config, data_dir, occupant, Path(wal_dir) if wal_dir else None, findings)
+        report = _check_layout(config, data_dir, occupant, findings)
+    with suppress(OSError):
+        _describe_log_disk(data_dir, findings)
     _check_listeners(config, occupant, findings)
     with guard():
         check_syscall_filter()
         if occupant is not None:
             check_unit_syscall_filter(occupant.pid)
+    obstacle_count = len(findings.obstacles)
     with guard():
         _check_certificates(config, report, client_certificate, findings)
+    # With an unusable certificate, every peer would appear to be down.
+    can_query_peers = len(findings.obstacles) == obstacle_count
+    _check_open_files(config, occupant, findings)
     memory_limit = _check_memory_limit(config, occupant, findings)
     if report is not None:
         with guard():
-            _check_peers(config, report, occupant, findings)
+            _check_peers(config, report, occupant, findings, can_query_peers=can_query_peers)
         with guard():
             data = forecast.forecast_data(config, data_dir.member_dir, report, memory_limit, occupant is not None)
             findings.facts.append(f"data: {data.summary}")
@@ -157,14 +176,15 @@ def _find_lock_holder(path: Path) -> int:
 
 
 def _check_layout(
-    config: Config, data_dir: ConvertedDir, occupant: _Occupant | None, wal_dir: Path | None, findings: Findings
+    config: Config, data_dir: ConvertedDir, occupant: _Occupant | None, findings: Findings
 ) -> MemberDirReport | None:
     """Return the report on etcd's files, if a start would convert them. Raises Fatal."""
+    data_dir.check_wal_dir()
     subject = f"data directory: {data_dir.path}"
     if data_dir.needs_conversion() and has_etcd_data(data_dir.member_dir):
         with findings.guard(), convert_os_errors(data_dir.path, "read"):
             store_migration.check_etcd_data_is_current(data_dir)
-        report = forecast.read_report(data_dir.member_dir, wal_dir)
+        report = forecast.read_report(data_dir.member_dir, data_dir.wal_dir)
         state = "stopped" if occupant is None else "running"
         findings.facts.append(f"{subject} holds member {report.label} of etcd, which is {state}")
         forecast.check_report(report, occupant is not None, findings.guard)
@@ -190,6 +210,25 @@ def _check_layout(
             data_dir.check_can_create_store_dir()
         findings.facts.append(f"{subject} already belongs to danube-raft, so nothing is left to convert")
     return None
+
+
+def _describe_log_disk(data_dir: ConvertedDir, findings: Findings) -> None:
+    """A link or a mount point can give etcd's WAL its own disk too. Raises OSError."""
+    log_path, wal_dir = data_dir.store.log_path, data_dir.wal_dir or data_dir.member_dir / "wal"
+    log_place, wal_place = (nearest_existing_path(path).resolve() for path in (log_path, wal_dir))
+    findings.facts.append(f"log: {log_path}, on {_describe_disk(log_place)}")
+    if log_place.stat().st_dev != wal_place.stat().st_dev:
+        findings.warnings.append(
+            f"etcd's WAL is on {_describe_disk(wal_place)}, but the node will fsync its log on "
+            f"{_describe_disk(log_place)}. To keep the WAL's disk, move {data_dir.member_dir} there while etcd is "
+            "stopped, and leave a link in its place"
+        )
+
+
+def _describe_disk(path: Path) -> str:
+    devices = {Path(each.mountpoint): each.device or each.fstype for each in psutil.disk_partitions(all=True)}
+    mount_point = next((each for each in (path, *path.parents) if each in devices), None)
+    return f"{devices[mount_point]} (mounted at {mount_point})" if mount_point else f"the disk of {path}"
 
 
 # ---------------------------------------------------------------- addresses
@@ -218,7 +257,14 @@ def _check_listeners(config: Config, occupant: _Occupant | None, findings: Findi
     findings.facts.append(f"listen addresses: {', '.join(dict.fromkeys(address for _, address in listeners))}")
 
 
-def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | None, findings: Findings) -> None:
+def _check_peers(
+    config: Config,
+    report: MemberDirReport,
+    occupant: _Occupant | None,
+    findings: Findings,
+    *,
+    can_query_peers: bool = False,
+) -> None:
     addresses = list_other_addresses(config, report)
     for address in addresses:
         dial_addresses, failures = list_dial_addresses(address, list_member_urls(report)), []
@@ -228,27 +274,44 @@ def _check_peers(config: Config, report: MemberDirReport, occupant: _Occupant | 
             if not has_valid_host(each)
         ]
         for dial_address in dial_addresses:
-            if not (cause := _describe_connection_failure(config, dial_address)):
+            if cause := _describe_connection_failure(config, dial_address):
+                failures.append(f"{dial_address} is unreachable: {cause}")
+            elif can_query_peers and (fault := _describe_other_listener(config, report, dial_address)):
+                failures.append(f"{dial_address} {fault}")
+            else:
                 break
-            failures.append(f"{dial_address} is unreachable: {cause}")
         else:
             # Once this member is stopped, the others are probably stopped too.
             is_obstacle = occupant is not None or not any(map(lookup, dial_addresses))
             (findings.obstacles if is_obstacle else findings.warnings).append(
-                f"the member at {', and '.join(failures)}. The conversion waits for all members, so start "
-                "it, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
+                f"the member at {', and '.join(failures)}. The conversion waits for all members, so start it "
+                "with its data, correct its URL with `etcdctl member update`, or remove it with `etcdctl member remove`"
             )
     findings.facts.append(f"peers: {', '.join(addresses) or 'none'}; this member is {config.raft_address}")
+
+
+def _describe_other_listener(config: Config, report: MemberDirReport, address: str) -> str:
+    """Return a predicate about a listener that is not in this member's cluster; empty if it is."""
+    cluster = fetch_etcd_cluster(config, address)
+    if cluster is None:
+        return "accepts connections, but does not respond to this member as an etcd"
+    # A wiped member that once bootstrapped the cluster alone derives the same cluster ID again.
+    if cluster.cluster_id != report.cluster_id or report.member_id not in cluster.member_ids:
+        return (
+            f"runs a separate cluster (ID {cluster.cluster_id:x}, size {len(cluster.member_ids)}), as happens when a "
+            "member restarts on an empty data directory"
+        )
+    return ""
 
 
 def _describe_connection_failure(config: Config, address: str) -> str:
     """Return why `address` leads to no other member; empty if it may. A URL such as `localhost` leads to this one."""
     try:
         with connect(address) as connection:
-            (ip, port, *_), source_ip = connection.getpeername(), connection.getsockname()[0]
+            (ip, port, *_), is_local = connection.getpeername(), is_local_connection(connection)
     except (NotListening, OSError) as error:
         return str(error)
-    hosts = (ip, *WILDCARD_HOSTS) if ip == source_ip or is_loopback(ip) else (ip,)
+    hosts = (ip, *WILDCARD_HOSTS) if is_local else (ip,)
     own_addresses = normalize_addresses(map(resolve_listen_address, config.raft_listen_addresses))
     is_own_port = not own_addresses.isdisjoint(normalize_addresses(f"{host}:{port}" for host in hosts))
     return "from this host, it leads to this member itself" if is_own_port else ""
@@ -260,14 +323,37 @@ def _describe_connection_failure(config: Config, address: str) -> str:
 def _check_certificates(config: Config, report: MemberDirReport | None, client_file: str, findings: Findings) -> None:
     has_peers = has_other_seeds(config) if report is None else len(report.members) > 1
     for obstacle in find_certificate_obstacles(config, client_file, has_peers=has_peers):
-        (findings.obstacles if obstacle.is_certain else findings.warnings).append(obstacle.message)
+        (findings.obstacles if obstacle.is_certain or obstacle.is_likely else findings.warnings).append(
+            obstacle.message
+        )
     paths = (config.raft_cert_file, config.raft_client_cert_file, config.etcd_cert_file, client_file)
     findings.facts.append(f"certificates: {', '.join(dict.fromkeys(filter(None, paths))) or 'none'}")
     if config.etcd_client_ca_file and not client_file:
         findings.warnings.append("no certificate of a client was checked: pass each kind with --check=CLIENT_CERT")
 
 
-# ---------------------------------------------------------------- memory
+# ---------------------------------------------------------------- limits
+
+
+def _check_open_files(config: Config, occupant: _Occupant | None, findings: Findings) -> None:
+    """The node inherits etcd's hard limit from their launcher, and both raise the soft limit to it."""
+    pid, limit = 0, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    with suppress(OSError):
+        limits = Path(f"/proc/{occupant.pid}/limits").read_text() if occupant else ""
+        if occupant and (match := re.search(r"Max open files +\d+ +(\d+)", limits)):
+            pid, limit = occupant.pid, int(match[1])
+    capacity, etcd_capacity = max_etcd_connections(limit, config.connections_max), limit - ETCD_RESERVED_DESCRIPTORS
+    findings.facts.append(f"open files: {capacity} etcd clients fit the limit of {limit} for {_name_limit_origin(pid)}")
+    ports = {url.address.rpartition(":")[2] for url in config.parse_etcd_urls("etcd_listen") if not url.is_unix}
+    remedy = "raise connections_max" if capacity < etcd_capacity else "raise the launcher's limit on open files"
+    if occupant and (client_count := occupant.count_clients(ports)) > capacity:
+        findings.obstacles.append(f"etcd has {client_count} clients, but the node would serve {capacity}: {remedy}")
+    elif capacity < etcd_capacity:
+        findings.warnings.append(f"etcd admits {etcd_capacity} clients, but the node would serve {capacity}: {remedy}")
+
+
+def _name_limit_origin(pid: int) -> str:
+    return f"process {pid}" if pid else "this check, because the launcher's limit is not visible"
 
 
 def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Findings) -> MemoryLimit | None:
@@ -278,8 +364,9 @@ def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Fi
     limit = apply_limit_setting(config, SystemMemory(pid=pid).read_limit())
     if limit is None:
         return None
-    origin = f"process {pid}" if pid else "this check, because the launcher's limit is not visible"
-    findings.facts.append(f"memory limit: {limit.limit_bytes // MIB} MiB ({limit.source}) for {origin}")
+    findings.facts.append(
+        f"memory limit: {limit.limit_bytes // MIB} MiB ({limit.source}) for {_name_limit_origin(pid)}"
+    )
     if limit.limit_bytes < IDLE_BYTES and not config.memory_limit_bytes:
         findings.obstacles.append(
             f"the memory limit of {limit.limit_bytes // MIB} MiB ({limit.source}) is too low even for an empty node: "

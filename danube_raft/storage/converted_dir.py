@@ -35,7 +35,15 @@ from danube_raft.storage.data_dir import (
     DataDir,
 )
 from danube_raft.storage.etcd_fence import has_etcd_data, has_fence
-from danube_raft.storage.files import DISK, exists, is_directory, move_aside, remove_tree, sync_directory
+from danube_raft.storage.files import (
+    DISK,
+    convert_os_errors,
+    exists,
+    is_directory,
+    move_aside,
+    remove_tree,
+    sync_directory,
+)
 from danube_raft.storage.store_migration import FENCE_TEXT_FILE, STAGING_DIR
 from danube_raft.wire.entry import BootstrapRecord
 
@@ -43,11 +51,17 @@ _FILES_IDENTIFYING_STORE = FILES_IDENTIFYING_DATA_DIR | {FENCED_MARKER, "node.ke
 """Without any of these beside `member`, names such as `log` and `snapshots` belong to etcd's operator."""
 
 
+def nearest_existing_path(path: Path) -> Path:
+    """Return `path`, or else the directory below which it would be created. Raises OSError."""
+    return next(filter(exists, (path, *path.parents)))
+
+
 class StagingDir(DataDir):
     """The directory `converting/`. Saving an agreement in it fences etcd first."""
 
-    def __init__(self, member_dir: Path) -> None:
+    def __init__(self, member_dir: Path, wal_dir: Path | None) -> None:
         super().__init__(member_dir / STAGING_DIR)
+        self._wal_dir = wal_dir
         self.store_path = self.path / "store"
         self.converted_revision = 0
         """The revision that the text of the fence states."""
@@ -56,7 +70,7 @@ class StagingDir(DataDir):
         """Fence etcd, then save the bootstrap record. Durable on return."""
         with self._convert_errors("keep etcd from starting"):
             DISK.write_atomically(self.path / FENCE_TEXT_FILE, (0, etcd_fence.format_text(self.converted_revision)))
-            etcd_fence.fence_wal(self.path.parent)
+            etcd_fence.fence_wal(self.path.parent, self._wal_dir)
         super().save_bootstrap_record(bootstrap_record)
 
     def discard_bootstrap_record(self) -> None:
@@ -92,11 +106,14 @@ class StagingDir(DataDir):
 class ConvertedDir(DataDir):
     """The data directory of a node with `convert_etcd_data`. Call `acquire_for_conversion` first, `release` last."""
 
-    def __init__(self, path: str | Path) -> None:
+    def __init__(self, path: str | Path, etcd_wal_dir: str = "") -> None:
         super().__init__(path)
         self.member_dir = self.path / MEMBER_DIR
         self.store = DataDir(self.member_dir / MEMBER_STORE_DIR)
-        self.staging_dir = StagingDir(self.member_dir)
+        is_separate = etcd_wal_dir and os.path.realpath(etcd_wal_dir) != os.path.realpath(self.member_dir / "wal")
+        self.wal_dir = Path(etcd_wal_dir) if is_separate else None
+        """etcd's `--wal-dir`, unless that is `member/wal`."""
+        self.staging_dir = StagingDir(self.member_dir, self.wal_dir)
         self._has_created_lock_file = False
         self._member_lock_fd: int | None = None
 
@@ -133,6 +150,34 @@ class ConvertedDir(DataDir):
             store_migration.check_old_layout(self)
             if self.is_new():
                 self._check_member_dir()
+
+    def check_wal_dir(self) -> None:
+        """Raise ConfigInvalid if only one of `member` and `wal_dir` was wiped, restored or returned. Needs no lock."""
+        if self.wal_dir is None:
+            return
+        fence_path = self.wal_dir / etcd_fence.FENCE_SEGMENT
+        wal, member, fence = (shlex.quote(str(path)) for path in (self.wal_dir, self.member_dir, fence_path))
+        with convert_os_errors(self.wal_dir, "read"):
+            is_fenced, has_wal = is_directory(fence_path), etcd_fence.has_wal_segments(self.wal_dir)
+        with self._convert_errors("open it"):
+            if has_wal and not is_fenced and self.is_new_member():
+                raise ConfigInvalid(
+                    f"{self.wal_dir} holds a WAL of etcd, but {self.path} holds no data: check the data directory and "
+                    f"its volume. For a node that joins a cluster, or for an empty store, run `rm {wal}/*.wal`"
+                )
+            if not is_fenced and self._is_interrupted():
+                raise ConfigInvalid(
+                    f"the interrupted conversion in {self.path} may be outdated, because {fence_path}, which kept etcd "
+                    "from running, is missing: check that its volume is mounted. If the member was returned to etcd, "
+                    f"run `rmdir {member}/{etcd_fence.WAL_FENCE}`"
+                )
+            if has_wal and is_fenced and has_etcd_data(self.member_dir) and not is_directory(self.staging_dir.path):
+                is_restored = etcd_fence.has_wal_segments(self.member_dir / "wal")
+                restore_remedy = f" After a restore without --wal-dir, run `rm -r {wal}/*.wal`." if is_restored else ""
+                raise ConfigInvalid(
+                    f"the WAL in {self.wal_dir} was already converted, so it may not belong to etcd's database in "
+                    f"{self.member_dir}.{restore_remedy} If the two belong together, run `rmdir {fence}`"
+                )
 
     def _is_interrupted(self) -> bool:
         return is_directory(self.staging_dir.path) and has_fence(self.member_dir)
@@ -199,8 +244,7 @@ class ConvertedDir(DataDir):
     def check_is_writable(self) -> None:
         """Raise ConfigInvalid if this user cannot change what a start changes. Needs no lock."""
         with self._convert_errors("write to it"):
-            top_dir = next(path for path in (self.path, *self.path.parents) if exists(path))
-            directories = [top_dir, self.path / RUN_DIR]
+            directories = [*map(nearest_existing_path, filter(None, (self.path, self.wal_dir))), self.path / RUN_DIR]
             if not store_migration.has_old_fence(self.path):
                 member_dir = self.member_dir
                 directories += (
@@ -250,12 +294,13 @@ class ConvertedDir(DataDir):
     def fence_store(self) -> None:
         """Keep etcd from starting beside a store that the caller has locked. Raises ConfigInvalid or DiskFailed."""
         with self._convert_errors("keep etcd from starting"):
-            etcd_fence.complete_fence(self.member_dir, etcd_fence.format_text())
+            etcd_fence.complete_fence(self.member_dir, etcd_fence.format_text(), self.wal_dir)
 
     def open_staging_dir(self) -> bool:
         """Create or resume the staging directory. Returns False if only `install` remains to be done."""
         with self._convert_errors("prepare the conversion"):
             if not has_fence(self.member_dir):
+                etcd_fence.unfence_wal(self.member_dir, self.wal_dir)
                 remove_tree(self.staging_dir.path)
         self.staging_dir.acquire()
         return not self.staging_dir.has_joined()
@@ -266,7 +311,7 @@ class ConvertedDir(DataDir):
             if has_fence(self.member_dir) and (not self.staging_dir.is_locked or self.staging_dir.is_bound()):
                 return False
             self.staging_dir.release()
-            etcd_fence.unfence_wal(self.member_dir)
+            etcd_fence.unfence_wal(self.member_dir, self.wal_dir)
             remove_tree(self.staging_dir.path)
             if self._has_created_lock_file:
                 (self.path / "lock").unlink(missing_ok=True)

@@ -10,12 +10,16 @@ second precedes the first write to the store, so that a copy of `snap/db` never 
 While either entry exists, etcd has not run, and a start restores the other. If both are gone, etcd may have accepted
 writes since, so the store is not served again.
 
-Every function takes the directory `member`, is durable on return, and raises OSError.
+With `--wal-dir`, etcd ignores `member/wal`, so that directory (`wal_dir`) gets the first entry too. It is created
+before the entry in `member/wal` and removed after it, so `member` alone still shows that etcd cannot start.
+
+Every function is durable on return, and raises OSError.
 """
 
 from __future__ import annotations
 
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
@@ -23,7 +27,8 @@ from danube_raft.storage.files import DISK, exists, file_type, is_directory, mov
 
 DATABASE = "snap/db"
 KEPT_DATABASE = "snap/db.etcd"
-WAL_FENCE = "wal/ffffffffffffffff-0000000000000000.wal"
+FENCE_SEGMENT = "ffffffffffffffff-0000000000000000.wal"
+WAL_FENCE = f"wal/{FENCE_SEGMENT}"
 TEXT_START = b"danube-raft runs here"
 """The start of the text in `snap/db`."""
 
@@ -58,20 +63,35 @@ def has_etcd_data(member_dir: Path) -> bool:
     return not has_fence(member_dir) and any(is_directory(path) and DISK.list_names(path) for path in directories)
 
 
-def fence_wal(member_dir: Path) -> None:
+def has_wal_segments(wal_dir: Path) -> bool:
+    """Whether etcd has written a WAL to the directory."""
+    names = DISK.list_names(wal_dir) if is_directory(wal_dir) else ()
+    return any(name.endswith(".wal") and name != FENCE_SEGMENT for name in names)
+
+
+def fence_wal(member_dir: Path, wal_dir: Path | None = None) -> None:
     """Keep etcd from starting, and leave its files readable. Idempotent."""
     if not has_fence(member_dir):
         # The way back to etcd restores this file, so it must not hold the database of an earlier conversion.
         move_aside(member_dir / KEPT_DATABASE)
+    if wal_dir:
+        DISK.make_directory(wal_dir)
+        DISK.make_directory(wal_dir / FENCE_SEGMENT)
     for path in (member_dir, member_dir / "wal", member_dir / WAL_FENCE):
         DISK.make_directory(path)
 
 
-def unfence_wal(member_dir: Path) -> None:
+def unfence_wal(member_dir: Path, wal_dir: Path | None = None) -> None:
     """Undo `fence_wal`. Idempotent."""
-    if is_directory(member_dir / WAL_FENCE):
-        (member_dir / WAL_FENCE).rmdir()
-        sync_directory(member_dir / "wal")
+    default_dir = member_dir / "wal"
+    for directory in filter(None, (default_dir, wal_dir)):
+        if is_directory(directory / FENCE_SEGMENT):
+            (directory / FENCE_SEGMENT).rmdir()
+            sync_directory(directory)
+    if wal_dir:
+        # This fails unless the directory has held only the fence.
+        with suppress(OSError):
+            default_dir.rmdir()
 
 
 def keep_database(member_dir: Path) -> None:
@@ -80,10 +100,10 @@ def keep_database(member_dir: Path) -> None:
         DISK.rename(member_dir / DATABASE, member_dir / KEPT_DATABASE)
 
 
-def complete_fence(member_dir: Path, text: bytes) -> None:
+def complete_fence(member_dir: Path, text: bytes, wal_dir: Path | None = None) -> None:
     """Create the entries that are missing. Raises ConfigInvalid instead of overwriting a database."""
     check_has_no_database(member_dir)
-    fence_wal(member_dir)
+    fence_wal(member_dir, wal_dir)
     if not _has_text(member_dir):
         DISK.make_directory(member_dir / "snap")
         DISK.write_atomically(member_dir / DATABASE, (0, text))

@@ -16,7 +16,7 @@ from skip_policy import NO_IPV6
 from swap_setups import complete_setup, describe_setup, generate_setup
 from swap_trial import FAILED, REFUSED, SWAPPED, UNHEALTHY, WRONG_CHECK
 
-pytestmark = [pytest.mark.process, pytest.mark.needs_tools("openssl")]
+pytestmark = [pytest.mark.process, pytest.mark.needs_tools("openssl", "prlimit")]
 
 SETUP_LIMIT_S = 120
 KNOWN_SETUPS = {
@@ -28,6 +28,12 @@ KNOWN_SETUPS = {
     "mixed-schemes": (REFUSED, complete_setup(peer_tls="one plaintext member")),
     "unreachable-url": (SWAPPED, complete_setup(peer_urls="first is unreachable", size=3)),
     "unreachable-url-tls": (SWAPPED, complete_setup(peer_urls="first is unreachable", peer_tls="CA", spelling="name")),
+    "wiped-member": (REFUSED, complete_setup(incident="wiped member", size=3)),
+    "second-ip": (SWAPPED, complete_setup(peer_tls="CA", host_ip="second", peer_trust="system CAs")),
+    "second-ip-source": (SWAPPED, complete_setup(peer_tls="CA", host_ip="second as the source")),
+    "second-ip-client": (REFUSED, complete_setup(peer_tls="client certificate for the IP", host_ip="second")),
+    "open-files": (SWAPPED, complete_setup(open_files=1_024, size=1)),
+    "wal-dir": (SWAPPED, complete_setup(layout="WAL directory", history="restored", initial_flags="removed")),
 }
 """Set-ups whose swap once failed. They are not seeds, because a new choice in the generator changes a seed's set-up."""
 

@@ -63,7 +63,7 @@ def test_version_and_help_have_the_forms_that_launchers_parse(tmp_path):
 
 @pytest.mark.parametrize(
     ("argument", "code", "message"),
-    [("--data_dir=a", 2, "did you mean --data-dir?"), ("--wal-dir=a", 1, "--wal-dir is not supported")],
+    [("--data_dir=a", 2, "did you mean --data-dir?"), ("--proxy=on", 1, "--proxy is not supported")],
 )
 def test_bad_flag_exits_with_etcds_code_and_creates_nothing(tmp_path, argument, code, message):
     completed = run(tmp_path, *url_flags(*free_ports(2)), argument)

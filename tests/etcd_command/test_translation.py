@@ -150,7 +150,6 @@ def test_flags_become_settings(command_line, expected):
 @pytest.mark.parametrize(
     ("command_line", "message"),
     [
-        ("--wal-dir /wal", "--wal-dir is not supported"),
         ("--force-new-cluster", "node recover"),
         ("--discovery-srv example.invalid", "cannot use discovery"),
         ("--proxy on", "v2 proxy"),
@@ -184,7 +183,7 @@ def test_unsafe_or_inconsistent_flags_are_rejected(command_line, message):
 @pytest.mark.parametrize(
     "flag",
     [
-        "--unsafe-no-fsync", "--force-new-cluster=false", "--wal-dir=", "--proxy=off", "--bcrypt-cost=4",
+        "--unsafe-no-fsync", "--force-new-cluster=false", "--proxy=off", "--bcrypt-cost=4",
         "--enable-v2=true", "--strict-reconfig-check=false", "--cors=*",
         "--feature-gates=InitialCorruptCheck=true", "--discovery-password=secret", "--peer-cert-file=/missing",
         "--cert-file=/missing",
@@ -453,3 +452,14 @@ def test_peer_wildcard_covers_ipv6_unless_another_url_needs_the_port(urls, addre
 )
 def test_check_flag_takes_a_boolean_or_a_certificate(flags, certificate):
     assert split_check_flag(["--name=a", *flags.split()]) == (["--name=a"], certificate)
+
+
+@pytest.mark.parametrize("flag", ["", "--peer-client-cert-auth", "--peer-trusted-ca-file {0}/ca.pem"])
+def test_source_address_of_a_peer_is_checked_only_where_etcd_does(pki, flag):
+    flags = f"{MEMBER_A.replace('http:', 'https:')} --peer-cert-file {pki}/node.pem --peer-key-file {pki}/node-key.pem"
+    assert config_of(f"{flags} {flag.format(pki)}").raft_skip_client_san == (not flag)
+
+
+def test_wal_dir_becomes_a_setting():
+    assert config_of("--wal-dir /wal").etcd_wal_dir == "/wal"
+    assert config_of("--wal-dir=") == config_of()

@@ -62,7 +62,7 @@ def connect_peers(config, monkeypatch, host="127.0.0.1"):
     """Return the failures of both ends of key delivery."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         dialer_socket, listener_socket = socket.create_connection(server.getsockname()), server.accept()[0]
-    monkeypatch.setattr(channel, "connect", lambda _: dialer_socket)
+    monkeypatch.setattr(channel, "connect", lambda *_: dialer_socket)
 
     def listen():
         with listener_socket, channel.accept(config, listener_socket, "127.0.0.1") as connection:
@@ -215,7 +215,7 @@ def test_version_1_certificate_serves_a_client_but_names_no_peer(tmp_path, port_
 def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
     certificate, key, _ = create_kind(tmp_path / "files", KINDS["no digitalSignature"])
     config = Config(etcd_listen="127.0.0.1:1", etcd_cert_file=certificate, etcd_key_file=key)
-    ((message, is_certain, _),) = find_certificate_obstacles(config)
+    ((message, is_certain, *_),) = find_certificate_obstacles(config)
     assert "with clients of TLS 1.2" in message
     assert not is_certain
     assert not find_certificate_obstacles(replace(config, tls_min_version="TLS1.3"))
@@ -251,3 +251,16 @@ def test_message_callback_ends_with_the_handshake(port_settings):
     with pytest.raises(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), True).do_handshake()
     assert context._msg_callback is None
+
+
+@pytest.mark.parametrize(
+    ("ip", "skips", "count"), [("127.0.0.1", False, 0), ("127.0.0.9", False, 1), ("127.0.0.9", True, 0)]
+)
+def test_client_certificate_must_name_the_dialed_address(ca, monkeypatch, ip, skips, count):
+    client = ca.issue("source", f"IP:{ip}")
+    settings = ca.issue("dialed") | {
+        f"raft_client_{name}_file": client[f"raft_{name}_file"] for name in ("cert", "key")
+    }
+    config = Config(raft_skip_client_san=skips, **settings)
+    assert [obstacle.is_likely for obstacle in find_certificate_obstacles(config)] == [True] * count
+    assert bool(connect_peers(config, monkeypatch)) == bool(count)

@@ -1,8 +1,12 @@
 """The steps of the check that need no running etcd. `tests/etcd_command/test_check.py` runs the command."""
 
+import os
 import resource
 import socket
+from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from etcd_files import extract_real_file
@@ -14,6 +18,7 @@ from danube_raft.config import MIB, Config
 from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.node import swap_check
 from danube_raft.node.bootstrap.conversion import forecast
+from danube_raft.node.key_delivery.listeners import EtcdCluster
 from danube_raft.node.swap_check import Findings, check_swap
 from danube_raft.node.system.memory import MemoryLimit
 
@@ -28,7 +33,7 @@ def check(data_dir, **settings):
 @pytest.fixture
 def etcd_dir(tmp_path, monkeypatch):
     """A modelled member. The host names of its peers are not looked up."""
-    monkeypatch.setattr(swap_check, "_check_peers", lambda *_: None)
+    monkeypatch.setattr(swap_check, "_check_peers", lambda *_, **__: None)
     model = ClusterModel(1)
     model.run(20)
     model.write_member_dir(1, tmp_path / "member")
@@ -91,3 +96,41 @@ def test_invalid_host_name_is_an_obstacle_beside_a_working_url(monkeypatch):
     monkeypatch.setattr(swap_check, "_describe_connection_failure", lambda *_: "")
     swap_check._check_peers(Config(), None, object(), findings := Findings())
     assert ["_b:1 has no valid host name" in obstacle for obstacle in findings.obstacles] == [True]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "text"),
+    [
+        (EtcdCluster(5, {1, 2}), ""),
+        (EtcdCluster(6, {1, 2}), "runs a separate cluster"),
+        (EtcdCluster(5, {2}), "runs a separate cluster"),
+        (None, "does not respond"),
+    ],
+)
+def test_peer_must_be_an_etcd_of_the_same_cluster(monkeypatch, cluster, text):
+    monkeypatch.setattr(swap_check, "list_other_addresses", lambda *_: ["a:1"])
+    monkeypatch.setattr(swap_check, "list_member_urls", lambda _: [])
+    monkeypatch.setattr(swap_check, "_describe_connection_failure", lambda *_: "")
+    monkeypatch.setattr(swap_check, "fetch_etcd_cluster", lambda *_: cluster)
+    report = SimpleNamespace(cluster_id=5, member_id=1)
+    swap_check._check_peers(Config(), report, object(), findings := Findings(), can_query_peers=True)
+    assert [text in obstacle for obstacle in findings.obstacles] == [True] * bool(text)
+
+
+@pytest.mark.parametrize(("connections_max", "counts"), [(0, (0, 0)), (3, (0, 1)), (2, (1, 0))])
+def test_clients_of_etcd_must_fit_the_node(connections_max, counts):
+    with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
+        for _ in range(3):
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+            stack.enter_context(listener.accept()[0])
+        config = Config(etcd_listen=f"127.0.0.1:{listener.getsockname()[1]}", connections_max=connections_max)
+        swap_check._check_open_files(config, swap_check._Occupant(os.getpid()), findings := Findings())
+    assert (len(findings.obstacles), len(findings.warnings)) == counts
+    assert f"of {resource.getrlimit(resource.RLIMIT_NOFILE)[1]} for process {os.getpid()}" in findings.facts[0]
+
+
+def test_check_names_the_disk_of_the_log_and_another_disk_of_the_wal(tmp_path):
+    for wal_dir, warning_count in ((tmp_path / "wal", 0), (Path("/proc/missing/wal"), 1)):
+        findings = check(tmp_path, etcd_wal_dir=str(wal_dir))
+        assert any(fact.startswith(f"log: {tmp_path}/member/danube-raft/log, on ") for fact in findings.facts)
+        assert sum("(mounted at /proc), but the node will fsync" in each for each in findings.warnings) == warning_count

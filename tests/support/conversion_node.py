@@ -38,14 +38,16 @@ def can_etcd_start(image):
 class ConversionNode:
     """Starts a node on `path`, without real fsyncs."""
 
-    def __init__(self, path, monkeypatch):
+    def __init__(self, path, monkeypatch, wal_dir=""):
         self.path, self.member_dir = path, path / "member"
         self.on_agreement = lambda: None
-        self._config = replace(Config(), data_dir=str(path), convert_etcd_data=True, health_listen="")
+        self._config = replace(
+            Config(), data_dir=str(path), convert_etcd_data=True, health_listen="", etcd_wal_dir=wal_dir
+        )
         self._role = None
         for name in ("fsync", "fdatasync"):
             monkeypatch.setattr(os, name, lambda _descriptor: None)
-        monkeypatch.setattr(phase, "inspect_member_dir", lambda member_dir: (member_dir / "snap/db").read_bytes())
+        monkeypatch.setattr(phase, "inspect_member_dir", lambda member_dir, _: (member_dir / "snap/db").read_bytes())
         monkeypatch.setattr(phase, "_join_converted_cluster", self._run_protocol)
 
     def load(self, image):
@@ -61,7 +63,7 @@ class ConversionNode:
         assert self.convert()
         with start.locked_data_dir(self._config, inheritable=False) as data_dir:
             assert start.ensure_cluster(self._config, data_dir, ())
-            ConvertedDir(self.path).fence_store()
+            ConvertedDir(self.path, self._config.etcd_wal_dir).fence_store()
         return self.read_served_data()
 
     def read_served_data(self):

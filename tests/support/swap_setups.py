@@ -8,6 +8,7 @@ another, such as an IPv6 spelling of an IPv4 address, has no effect.
 import ipaddress
 import json
 import random
+import shutil
 
 import yaml
 from setup_certificates import KINDS
@@ -47,6 +48,10 @@ TRAITS = {
         *("none", "metrics", "socket", "snapshots", "compaction", "TLS 1.3", "cipher suite", "no gateway"),
         *("HTTP port", "log rotation", "bcrypt cost"),
     ),
+    "peer_trust": ("CA file", "system CAs"),
+    "host_ip": ("first", "second", "second as the source"),
+    "incident": ("none", "wiped member"),
+    "open_files": ("inherited", 1_024, 400),
 }
 """The first choice of each trait is the plain one."""
 PLAIN_SHARE = 0.15
@@ -55,8 +60,7 @@ OBSTACLE_WEIGHT = 0.25
 """An obstacle is rare, because it keeps the other choices of its set-up from the swap."""
 OBSTACLES = {
     ("peer_tls", "one plaintext member"): "same scheme",
-    ("layout", "WAL directory"): "wal.dir.* is not supported",
-    ("layout", "WAL directory in place"): "wal.dir.* is not supported",
+    ("incident", "wiped member"): "runs a separate cluster",
     ("data", "long key"): "kkk.*4,?096",
     ("data", "reserved key"): "/danube-raft/users/app",
     ("extra", "log rotation"): "enable.log.rotation.* is not supported",
@@ -80,6 +84,10 @@ EXTRA_FLAGS = {
     "bcrypt cost": {"bcrypt-cost": 11},
 }
 INTERFACE_ADDRESSES = [f"{prefix}{number}" for prefix in ("10.0.0.", "fd00::") for number in (1, 2, 3)]
+FIRST_IP = "10.0.1.1"
+SECOND_IPS = [f"10.0.1.{number}" for number in (11, 12, 13)]
+"""Secondary addresses in the subnet of `FIRST_IP`, which the kernel selects as the source of connections to them."""
+INTERFACE_ADDRESSES += [f"{ip}/24" for ip in (FIRST_IP, *SECOND_IPS)]
 TLS_KEYS = (
     *("cert-file", "key-file", "client-cert-file", "client-key-file"),
     *("trusted-ca-file", "client-cert-auth", "auto-tls"),
@@ -107,11 +115,18 @@ def generate_setup(seed):
     if setup["version"] == "3.4" and setup["extra"] == "log rotation":
         setup["extra"] = "none"
     if setup["peer_tls"] in ("none", "auto", "one plaintext member"):
-        setup["peer_certificate"] = "plain"
+        setup |= {"peer_certificate": "plain", "peer_trust": "CA file", "host_ip": "first"}
     if setup["client_tls"] in ("none", "auto"):
         setup["client_certificate"] = "plain"
     if "wildcard" in (setup["peer_certificate"], setup["client_certificate"]):
         setup["spelling"] = "name"
+    if ":" in setup["network"]:
+        setup["host_ip"] = "first"
+    # etcd binds its source since 3.6, and only to an advertised IP address.
+    if setup["host_ip"] == "second as the source" and (setup["version"] < "3.6" or setup["spelling"] != "IP"):
+        setup["host_ip"] = "second"
+    if setup["size"] < 3:
+        setup["incident"] = "none"
     return setup
 
 
@@ -123,6 +138,12 @@ def list_obstacles(setup):
             obstacles[f"{side} certificate: {kind}"] = rf"/{side}s/.*{pattern}"
     if setup["peer_tls"] in ("auto", "one plaintext member") and setup["extra"] in ("TLS 1.3", "cipher suite"):
         obstacles[f"peer auto-TLS with {setup['extra']}"] = "raft_auto_tls uses an anonymous cipher suite"
+    if (setup["peer_tls"], setup["host_ip"], setup["peer_trust"]) == (
+        "client certificate for the IP",
+        "second",
+        "CA file",
+    ):
+        obstacles["client certificate for the first IP"] = "raft_client_cert_file.*not for the source address"
     return obstacles
 
 
@@ -143,6 +164,8 @@ class Member:
         self.name = f"etcd-{number}"
         self._has_own_ip = setup["listen"] == "own IP and default ports" and setup["network"] != "::1"
         self.ip = str(ipaddress.ip_address(setup["network"]) + number * self._has_own_ip)
+        if setup["host_ip"] != "first":
+            self.ip = SECOND_IPS[number]
         self.client_port = 2379 if self._has_own_ip else 2379 + 100 * number
         self.host = self._spell_host()
         is_plaintext = setup["peer_tls"] == "none" or (setup["peer_tls"] == "one plaintext member" and not number)
@@ -154,7 +177,7 @@ class Member:
         self._peer_listen_urls = [
             url for offset in offsets if offset > 0 for url in self._listen_urls(self._peer_scheme, offset)
         ]
-        self.flags = {}
+        self.flags, self.variables = {}, {}
         self.process = None
         directory.mkdir()
 
@@ -257,9 +280,11 @@ class Member:
         if mode in ("none", "auto", "one plaintext member"):
             return {} if mode == "none" else {"peer-auto-tls": True}
         hosts = self._list_certificate_hosts()
-        if self._has_own_ip:
+        has_ca_file, host_ip = self.setup["peer_trust"] == "CA file", self.setup["host_ip"]
+        source_hosts = [f"IP:{FIRST_IP}"] if host_ip == "second" else [f"IP:{member.ip}" for member in members]
+        if has_ca_file and (self._has_own_ip or host_ip == "second"):
             # etcd matches the certificate against the source address, which on loopback is not the member's own.
-            hosts += [f"IP:{member.ip}" for member in members]
+            hosts += source_hosts
         is_separate = mode.startswith("client certificate")
         if mode == "allowed name":
             hosts.append("DNS:peers.example")
@@ -267,11 +292,15 @@ class Member:
         flags = {
             "peer-cert-file": str(certificate.file),
             "peer-key-file": str(certificate.key_file),
-            "peer-trusted-ca-file": str(authority.trusted_file),
-            "peer-client-cert-auth": True,
         }
+        if has_ca_file:
+            flags |= {"peer-trusted-ca-file": str(authority.trusted_file), "peer-client-cert-auth": True}
+        else:
+            self.variables["SSL_CERT_FILE"] = str(authority.trusted_file)
+        if host_ip == "second as the source":
+            flags["feature-gates"] = "SetMemberLocalAddr=true"
         if is_separate:
-            hosts = [f"IP:{member.ip}" for member in members] if mode.endswith("IP") else ()
+            hosts = source_hosts if mode.endswith("IP") else ()
             certificate = authority.issue(f"{self.name}-client", hosts, "clientAuth")
             flags |= {"peer-client-cert-file": str(certificate.file), "peer-client-key-file": str(certificate.key_file)}
         elif mode == "allowed name" and self.setup["source"] not in ("YAML", "JSON"):
@@ -318,6 +347,22 @@ class Member:
         elif layout == "mode 777":
             for path in (self.data_dir, *self.data_dir.rglob("*")):
                 path.chmod(0o777)
+
+    def wipe(self):
+        """Delete the data of a stopped etcd, and list no other member, as the flags of a cluster's first member do."""
+        for path in (self.data_dir / "member/wal", self.data_dir / "member/snap", self.directory / "wal"):
+            if path.is_symlink():
+                path.unlink()
+            shutil.rmtree(path, ignore_errors=True)
+        self.flags.pop("discovery-srv", None)
+        self.flags |= {
+            "name": self.name,
+            "initial-advertise-peer-urls": ",".join(self.peer_urls),
+            "initial-cluster": ",".join(f"{self.name}={url}" for url in self.peer_urls),
+            "initial-cluster-state": "new",
+            # With its former cluster ID, etcd would panic at the first heartbeat of the others.
+            "initial-cluster-token": "wiped",
+        }
 
     def render_flags(self):
         """Return the arguments and the environment variables that specify the flags."""

@@ -11,10 +11,11 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import traceback
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from etcd_member import LOG_NAME, OUR_COMMAND
@@ -28,6 +29,8 @@ from warm_cli import CommandServer, WarmProcess, run_warm
 UNHEALTHY, SWAPPED, REFUSED = "etcd unhealthy", "swapped", "refused by the check"
 FAILED, WRONG_CHECK = "failed after a passed check", "wrong check"
 WAIT_S = 30
+UNUSED_DESCRIPTORS = 160
+"""etcd reserves 150, and connects to its own client port."""
 
 
 class Trial:
@@ -63,9 +66,11 @@ class Trial:
     def _prepare_command(self, member, program):
         arguments, variables = member.render_flags()
         inherited = {name: text for name, text in os.environ.items() if not name.startswith(("ETCD", "DANUBE_RAFT_"))}
-        return [*program, *arguments], {"cwd": member.directory, "env": inherited | variables}
+        return [*program, *arguments], {"cwd": member.directory, "env": inherited | member.variables | variables}
 
     def _start(self, members, program):
+        if (limit := self.setup["open_files"]) != "inherited":
+            program = ["prlimit", f"--nofile={limit}", *program]
         for member in members:
             command, options = self._prepare_command(member, program)
             log_path = member.directory / LOG_NAME
@@ -89,10 +94,10 @@ class Trial:
             exit_codes.append(member.process.wait(WAIT_S))
         return exit_codes
 
-    def _call(self, member, *arguments, text=""):
+    def _call(self, member, *arguments, text="", attempt_count=3):
         """Run etcdctl, and return its response. A request is retried, because a busy machine causes elections."""
         command = [etcd_program("3.7", "etcdctl"), f"--endpoints={member.client_url}", *self._client_flags, "-w=json"]
-        for _ in range(3):
+        for _ in range(attempt_count):
             result = subprocess.run(
                 [*command, *arguments], input=text, capture_output=True, text=True, timeout=WAIT_S, check=False
             )
@@ -152,6 +157,21 @@ class Trial:
         if self.setup["data"] != "empty":
             self._write_through(self.members)
         self._etcd_state = self._read_state()
+        self._read_beside_idle_clients()
+        if self.setup["incident"] == "wiped member":
+            self._stop([first])
+            first.wipe()
+            self._start([first], etcd)
+            self._write_through(self.members[1:])
+
+    def _read_beside_idle_clients(self):
+        """Use nearly all connections that etcd admits under the limit on open files."""
+        if (limit := self.setup["open_files"]) != "inherited":
+            member = self.members[0]
+            with ExitStack() as stack:
+                for _ in range(limit - UNUSED_DESCRIPTORS):
+                    stack.enter_context(socket.create_connection((member.ip, member.client_port), WAIT_S))
+                self._call(member, "get", "key", "--consistency=s", attempt_count=1)
 
     def _restore(self, member, flags):
         shutil.rmtree(member.data_dir)
@@ -216,6 +236,7 @@ class Trial:
         self._stop(self.members)
         self._start(self.members, OUR_COMMAND)
         self._assert_state(self._etcd_state)
+        self._read_beside_idle_clients()
         self._write_through(self.members)
         for member in self.members:
             assert self._stop([member]) == [0], f"{member.name} did not stop cleanly"

@@ -64,7 +64,7 @@ def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartConte
                 log.info("inspecting etcd's data in %s", data_dir.member_dir)
                 with convert_os_errors(data_dir.member_dir, "read"):
                     etcd_lock.enter_context(lock_member_dir(data_dir.member_dir))
-                    report = inspect_member_dir(data_dir.member_dir)
+                    report = inspect_member_dir(data_dir.member_dir, data_dir.wal_dir)
                 if not _join_converted_cluster(config, data_dir, report, context):
                     data_dir.roll_back()
                     return False

@@ -19,6 +19,8 @@ from real_node import START_S, until
 from seeds import is_long_run
 from warm_cli import run_warm
 
+from danube_raft.errors import DataDirInUse
+
 GUIDES = Path(__file__).parents[4] / "docs" / "guides"
 NEWEST = ETCD_VERSIONS[-1]
 CLUSTER_SIZE = 3 if is_long_run() else 2
@@ -36,6 +38,7 @@ def run_guide_commands(commands, host, version=NEWEST):
     functions = "".join(f'{name}() {{ {etcd_program(version, name)} "$@"; }}\n' for name in ("etcdctl", "etcdutl"))
     variables = {
         "DATA_DIR": str(host.data_dir),
+        "WAL_DIR": str(host.flags.get("wal-dir", "")),
         "NAME": host.name,
         "PEER_URL": host.peer_url,
         "INITIAL_CLUSTER": host.flags["initial-cluster"],
@@ -124,6 +127,48 @@ def test_single_member_converts_and_returns_to_etcd(tmp_path, version):
         run_guide_commands(RENAME_BACK, host)
         hosts.run(etcd_program(version))
         assert hosts.read_states() == states
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("version", ETCD_VERSIONS)
+def test_member_with_wal_dir_converts_returns_and_restores(tmp_path, version):
+    etcd, wal_dir = etcd_program(version), tmp_path / "wal disk"
+    with Hosts(tmp_path, 1) as hosts, Hosts(tmp_path / "copy", 1) as (copy,):
+        (host,) = hosts
+        host.flags["wal-dir"] = copy.flags["wal-dir"] = wal_dir
+        states = write_and_stop(hosts, version)
+        shutil.copytree(host.data_dir, copy.data_dir)
+        wal_files = hash_files(wal_dir)
+        hosts.run(*DANUBE_RAFT)
+        assert hosts.read_states() == states
+        hosts.stop()
+        check_fence(host, version)
+        run_guide_commands(RENAME_BACK, host)
+        assert hash_files(wal_dir) == wal_files
+        hosts.run(etcd)
+        assert hosts.read_states() == states
+        copy.start(*DANUBE_RAFT)
+        copy.await_rejection("a running etcd has locked", DataDirInUse.exit_code)
+        host.put("key", "written to etcd")
+        hosts.stop()
+
+        hosts.run(*DANUBE_RAFT)
+        host.put("other key", "written to the node")
+        data = host.read_state()[2:]
+        run_guide_commands(SAVE_SNAPSHOT, host)
+        for program in ((etcd,), DANUBE_RAFT):
+            hosts.stop()
+            run_guide_commands(RESTORE_SNAPSHOT, host, version)
+            hosts.run(*program)
+            assert host.read_state()[2:] == data
+
+        hosts.stop()
+        run_guide_commands(f"unset WAL_DIR\n{RESTORE_SNAPSHOT}", host, version)
+        host.start(*DANUBE_RAFT)
+        host.await_rejection("After a restore without --wal-dir")
+        run_guide_commands(host.log.split("`")[1], host)
+        hosts.run(*DANUBE_RAFT)
+        assert host.read_state()[2:] == data
 
 
 def test_directory_of_0_4_0_migrates_downgrades_and_returns_to_etcd(tmp_path):
