@@ -81,7 +81,7 @@ def test_import_below_level_6_allocates_ids_and_names_its_limit(run, tmp_path):
     file = tmp_path / "export.json"
     file.write_text(dump_text(dump_entry(b"/counters/far", b"9" * 14), dump_entry(b"/counters/near", b"600000000")))
     node = RealNode(tmp_path / "data")
-    node.environment |= load_release("0.5.0").variables
+    node.release = load_release("0.5.0").variables
     with node, node.store() as store:
         result = run("--endpoints", node.endpoint, "import", str(file))
         assert (result.code, "feature level 6" in result.err) == (1, True), result.err
