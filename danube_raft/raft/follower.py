@@ -85,6 +85,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         state.low_space,
         message.time_ms,
         state.memory_capacity_bytes,
+        supports_chunks=True,
     )
     state.send(header.sender, reply)
 
@@ -95,7 +96,9 @@ def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntr
     state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
-        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)
+        reply = peer.HeartbeatReply(
+            message.round, 0, 0, not state.passive, state.low_space, message.time_ms, supports_chunks=True
+        )
         state.send(leader_id, reply)
 
 

@@ -455,6 +455,7 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
         state.boot_nonce,
         *memory,
         state.low_space_node_ids,
+        supports_chunks=True,
     )
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:

@@ -83,7 +83,11 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
     ):
         # This heartbeat lets the member learn that its removal is committed.
         heartbeat = peer.Heartbeat(
-            leader_state.reads.current_round, state.commit_index, state.clock.time_ms, boot_nonce=state.boot_nonce
+            leader_state.reads.current_round,
+            state.commit_index,
+            state.clock.time_ms,
+            boot_nonce=state.boot_nonce,
+            supports_chunks=True,
         )
         state.send(removed_id, heartbeat)
         del leader_state.peers[removed_id]

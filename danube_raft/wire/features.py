@@ -74,3 +74,5 @@ MOVES_WITHOUT_RESTART: Final = 5
 # Release 0.6.0.
 COUNTER_JUMPS: Final = 6
 """A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""
+CHUNKED_MESSAGES: Final = 6
+"""No member needs a frame above `peer_frame_max_bytes` (`node/consensus/chunk_support.py`)."""

@@ -1,7 +1,10 @@
 """The messages between nodes.
 
-Every message is one frame: `[version, kind, cluster id, from, to, term, boot epoch, field…]`. The receiver rejects and
+Every message is one array: `[version, kind, cluster id, from, to, term, boot epoch, field…]`. The receiver rejects and
 counts messages addressed to another cluster or node. Stale messages are harmless, because every reply carries its term.
+
+A message is one frame, except that entries, batches and snapshot data above `MAX_CHUNK_BYTES` travel as a multipart
+message of ZeroMQ: `CHUNKS_MARKER`, then the packed array in chunks. ZeroMQ delivers all of its frames or none.
 
 During a rolling upgrade, nodes of two versions exchange these messages, so the following rules apply:
 
@@ -23,9 +26,16 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from danube_raft.wire import codec, features
 from danube_raft.wire.codec import Malformed, WireArray, expect
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, unpack_configuration
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.term_starts import unpack_term_starts
 
 VERSION = 1
+
+MAX_CHUNK_BYTES = DEFAULT_MAX_REQUEST_BYTES + (32 << 10)
+"""A request of the default size fits into one frame, and an encrypted chunk into the lowest `peer_frame_max_bytes`."""
+CHUNKS_MARKER = b"chunks"
+"""With this frame, a message in chunks has more frames than 0.5.0 and earlier accept. They would otherwise decode the
+last chunk, whose content a client has chosen, as a message."""
 
 TERM_LIMIT = 1 << 53
 """Terms grow by one per election, so no real term reaches this limit.
@@ -120,7 +130,8 @@ class Heartbeat(NamedTuple):
     `memory_node_id` is the voter that imposes it. `is_memory_full` means that the store has reached that size.
     `low_space` is then set too, for nodes of 0.3.0.
 
-    `low_space_node_ids` lists the running members whose disk is nearly full.
+    `low_space_node_ids` lists the running members whose disk is nearly full. `supports_chunks` means that the sender
+    sends and receives large messages in chunks.
     """
 
     round: int
@@ -132,6 +143,7 @@ class Heartbeat(NamedTuple):
     memory_node_id: int = 0
     is_memory_full: bool = False
     low_space_node_ids: tuple[int, ...] = ()
+    supports_chunks: bool = False
 
 
 class HeartbeatReply(NamedTuple):
@@ -140,6 +152,7 @@ class HeartbeatReply(NamedTuple):
     (`match_index`, `match_term`) is the last entry that is known to match the leader's log; a committed entry always
     matches. `time_ms` echoes the heartbeat's time, so that the leader can measure the round trip; 0 if it is not
     echoed. `memory_capacity_bytes` is the size of the largest store that fits in the sender's memory; 0 if unknown.
+    `supports_chunks` is as in Heartbeat.
     """
 
     round: int
@@ -149,6 +162,7 @@ class HeartbeatReply(NamedTuple):
     low_space: bool = False
     time_ms: int = 0
     memory_capacity_bytes: int = 0
+    supports_chunks: bool = False
 
 
 class CompareLog(NamedTuple):

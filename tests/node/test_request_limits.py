@@ -125,7 +125,7 @@ def test_lowered_limits_do_not_apply_to_native_clients():
 def test_frames_fit_a_request_despite_the_settings_of_earlier_releases():
     config = replace(RAISED, client_frame_max_bytes=2 * MIB, peer_frame_max_bytes=4 * MIB)
     assert config.client_frame_limit_bytes > config.max_request_bytes
-    assert Config(peer_frame_max_bytes=4 * MIB).peer_frame_limit_bytes > MAX_COMMAND_BYTES
+    assert Config(peer_frame_max_bytes=4 * MIB).peer_message_limit_bytes > MAX_COMMAND_BYTES
 
 
 def test_pending_large_write_does_not_shut_out_small_ones():

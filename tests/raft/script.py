@@ -318,6 +318,7 @@ class Script:
         fields = message._asdict()
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
+        assert fields.pop("supports_chunks", True), "the receiver would raise its frame limit"
         if not fields.get("offer_index"):
             fields.pop("offer_index", None)
         # Unusual values are printed only when they occur.

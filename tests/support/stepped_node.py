@@ -25,6 +25,7 @@ from danube_raft.node.handler import (
     FromClient,
     FromPeer,
     OpenPort,
+    SetFrameLimit,
     ToPeer,
 )
 from danube_raft.node.kv_server.handler import KvServer
@@ -194,7 +195,8 @@ class SteppedNode:
                     return
                 self.replies.setdefault(envelope, []).extend(unpack_replies(body))
         elif edge == PEERS:
-            self.peer_replies.append(message)
+            if not isinstance(message, SetFrameLimit):
+                self.peer_replies.append(message)
         else:
             self.sent[type(message)] += 1
             self._queues[edge].extend((sender, decoded) for decoded in local.unpack(local.pack(1, [message]))[1])

@@ -28,6 +28,7 @@ from typing import Any
 from danube_raft.config import NEVER
 from danube_raft.config.peer_urls import configured_etcd_member
 from danube_raft.node.boot import Boot
+from danube_raft.node.consensus.chunk_support import ChunkSupport
 from danube_raft.node.consensus.collaborator import (
     Collaborator,
     ConsensusState,
@@ -143,6 +144,7 @@ class Consensus(Handler):
             member_changes,
             elections,
             RoundTrips(),
+            ChunkSupport(state),
             MemoryCapacities(state.identity.node_id),
             # Must follow `MemoryCapacities`, whose result it passes to the kv-server.
             DiskSpace(state, elections.record_leader_transfer),

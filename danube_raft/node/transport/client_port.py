@@ -137,11 +137,13 @@ def listen(socket: zmq.Socket[bytes], address: str) -> str:
     return socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
 
-def rebind(socket: zmq.Socket[bytes], address: str) -> None:
+def rebind(
+    socket: zmq.Socket[bytes], address: str, reason: str = "after a pause, because some clients may have disconnected"
+) -> None:
     """Close all connections to an endpoint that `listen` returned, and listen there again. Raises PortInUse.
 
-    This avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while more of its
-    messages are pending than the port's queue can hold, libzmq aborts the process that reads them.
+    After a pause, this avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while
+    more of its messages are pending than the port's queue can hold, libzmq aborts the process that reads them.
     """
     # Unbinding also closes the accepted connections.
     retry_on_eintr(socket.unbind, address)
@@ -154,10 +156,7 @@ def rebind(socket: zmq.Socket[bytes], address: str) -> None:
                 raise PortInUse(f"cannot listen on {address} again: {error.strerror}; free the port") from None
             time.sleep(0.001)
         else:
-            log.info(
-                "closed all connections to %s after a pause, because some clients may have disconnected",
-                address,
-            )
+            log.info("closed all connections to %s %s", address, reason)
             return
 
 

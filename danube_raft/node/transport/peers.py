@@ -2,6 +2,9 @@
 
 Raft messages are one-way: each node sends from its links to the other nodes' ports. Only GetNodeInfo, PrepareInit and
 Invite get a reply on the connection on which they arrived. During bootstrapping, `SeedLink` sends these requests.
+
+libzmq buffers a frame up to the socket's limit even during the handshake, before the remote end has authenticated.
+Every socket therefore has a small frame limit, and large messages travel in chunks (`wire/peer.py`).
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import zmq
@@ -31,7 +35,9 @@ from danube_raft.node.handler import (
     FromPeer,
     LinkDown,
     SendFailed,
+    SetFrameLimit,
     SetPeers,
+    SetUnchunkedPeers,
     ToPeer,
 )  # fmt: skip
 from danube_raft.node.transport.authenticator import Authenticator, connect, require_authentication
@@ -43,7 +49,7 @@ from danube_raft.node.transport.local_edge import (
 )  # fmt: skip
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
-from danube_raft.wire.codec import Malformed, pack_view
+from danube_raft.wire.codec import Buffer, Malformed, pack_view
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
@@ -51,6 +57,8 @@ MAX_SEND_QUEUE_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
 MAX_RECEIVE_QUEUE = 64
 """The receive queue length per connection. Further messages wait at the sender."""
+MAX_HANDSHAKE_FRAME_BYTES = 64 << 10
+"""The frame limit of a link, which receives only the handshake."""
 RECONNECT_INTERVAL_MS = 20
 MAX_RECONNECT_MS = 500
 CONNECT_TIMEOUT_MS = 2_000
@@ -78,7 +86,7 @@ class _Dealer:
         io_thread: int,
         keys: NodeKeys | None,
         secret_key: bytes | None,
-        frame_max_bytes: int = -1,
+        frame_max_bytes: int = MAX_HANDSHAKE_FRAME_BYTES,
     ) -> None:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
         self.socket.affinity = 1 << io_thread
@@ -96,14 +104,20 @@ class _Dealer:
             retry_on_eintr(self.socket.disconnect, endpoint)
         self._endpoints = connect(self.socket, ip_address, *self._credentials)
 
-    def try_send(self, message: ToPeer) -> int:
+    def try_send(self, message: ToPeer, *, can_chunk: bool = False) -> int:
         """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
         packed = pack_view(peer.to_array(*message))
+        size_bytes = len(packed)
         try:
-            self.socket.send(packed, zmq.NOBLOCK)
+            if can_chunk and size_bytes > peer.MAX_CHUNK_BYTES:
+                offsets = range(0, size_bytes, peer.MAX_CHUNK_BYTES)
+                chunks = [packed[offset : offset + peer.MAX_CHUNK_BYTES] for offset in offsets]
+                self.socket.send_multipart([peer.CHUNKS_MARKER, *chunks], zmq.NOBLOCK)
+            else:
+                self.socket.send(packed, zmq.NOBLOCK)
         except zmq.Again:
             return 0
-        return len(packed)
+        return size_bytes
 
 
 def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
@@ -129,9 +143,9 @@ class _Link:
         self.io_thread = io_thread
         self.ip_address = ""
         """The resolved address; empty until there is one."""
-        secret_key = keys and keys.node_secret
-        self.control = _Dealer(context, io_thread, keys, secret_key)
-        self.bulk = _Dealer(context, io_thread, keys, secret_key)
+        self._create_dealer = partial(_Dealer, context, io_thread, keys, keys and keys.node_secret)
+        self.control = self._create_dealer()
+        self.bulk = self._create_dealer()
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
         # events, but a PAIR could monitor only one link.
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
@@ -147,6 +161,10 @@ class _Link:
     def connect_to(self, ip_address: str) -> None:
         """Connect to this address, unless it is already the link's target."""
         if ip_address != self.ip_address:
+            if self.ip_address:
+                # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`.
+                old_bulk, self.bulk = self.bulk, self._create_dealer()
+                old_bulk.socket.close()
             self.ip_address = ip_address
             self.control.connect_to(ip_address)
             self.bulk.connect_to(ip_address)
@@ -181,6 +199,7 @@ class PeerLinks:
         self._context = context
         self._counters = counters
         self._links: dict[int, _Link] = {}
+        self._unchunked_ids: frozenset[int] = frozenset()
         self._resolving_addresses: set[str] = set()
         self._logged_failure_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
@@ -204,7 +223,7 @@ class PeerLinks:
             self._resolve(link.address)
         return [LinkDown(node_id) for node_id in down_links]
 
-    def send(self, messages: list[SetPeers | ToPeer]) -> list[SendFailed]:
+    def send(self, messages: list[SetPeers | SetUnchunkedPeers | ToPeer]) -> list[SendFailed]:
         """Send each message on its connection. Returns the messages that could not be sent."""
         if (now := time.monotonic()) >= self._next_resolve_at:
             self._next_resolve_at = now + RESOLVE_INTERVAL_S
@@ -212,13 +231,16 @@ class PeerLinks:
                 self._resolve(link.address)
         send_failures = []
         for message in messages:
-            if isinstance(message, SetPeers):
+            if isinstance(message, ToPeer):
+                if sent_bytes := self._try_send(message):
+                    self._counters[PEER_SENT_BYTES] += sent_bytes
+                else:
+                    self._counters[PEER_MESSAGES_UNSENT] += 1
+                    send_failures.append(SendFailed(*message))
+            elif isinstance(message, SetPeers):
                 self._set_peers(message)
-            elif sent_bytes := self._try_send(message):
-                self._counters[PEER_SENT_BYTES] += sent_bytes
             else:
-                self._counters[PEER_MESSAGES_UNSENT] += 1
-                send_failures.append(SendFailed(*message))
+                self._unchunked_ids = message.node_ids
         return send_failures
 
     def close(self) -> None:
@@ -230,7 +252,9 @@ class PeerLinks:
         link = self._links.get(message.header.receiver)
         if link is None:
             return 0
-        return (link.bulk if type(message.message) in _BULK_MESSAGES else link.control).try_send(message)
+        if type(message.message) in _BULK_MESSAGES:
+            return link.bulk.try_send(message, can_chunk=message.header.receiver not in self._unchunked_ids)
+        return link.control.try_send(message)
 
     def _set_peers(self, peers: SetPeers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""
@@ -302,6 +326,7 @@ class PeerLinks:
 
 
 MAX_FRAMES_PER_PEER_MESSAGE = 3
+"""Including the routing ID. Only a message in chunks has more."""
 REBIND_AFTER_PAUSE_MS = 3_500
 """After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
 KEEPALIVE_TIMEOUT_MS = 10_000
@@ -327,24 +352,35 @@ class PeerPort:
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
         self.socket.rcvhwm = MAX_RECEIVE_QUEUE
-        self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_limit_bytes)
+        self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
+        self._max_frames = MAX_FRAMES_PER_PEER_MESSAGE + config.peer_message_limit_bytes // peer.MAX_CHUNK_BYTES
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
         self._endpoints = [listen(self.socket, address) for address in config.raft_listen_addresses]
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
-        received_frames = read_frames(self.socket, MAX_FRAMES_PER_PEER_MESSAGE, has_cluster_key=self._has_cluster_key)
+        received_frames = read_frames(self.socket, self._max_frames, has_cluster_key=self._has_cluster_key)
         return unpack_peer_message(received_frames, 1, self._counters)
 
-    def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:
+    def send(self, messages: list[tuple[Envelope, bytes] | SetFrameLimit]) -> list[Any]:
         """Send replies. Drops those whose requester has disconnected, and counts them."""
-        for envelope, body in messages:
+        for message in messages:
+            if isinstance(message, SetFrameLimit):
+                self._set_frame_limit(message.limit_bytes)
+                continue
+            envelope, body = message
             try:
                 self.socket.send_multipart([*envelope, body], zmq.NOBLOCK)
             except zmq.ZMQError:
                 self._counters["peer_replies_dropped"] += 1
         return []
+
+    def _set_frame_limit(self, limit_bytes: int) -> None:
+        # libzmq reads this option only when it binds.
+        self.socket.setsockopt(zmq.MAXMSGSIZE, limit_bytes)
+        for endpoint in self._endpoints:
+            rebind(self.socket, endpoint, f"to set the frame limit to {limit_bytes} bytes, as part of an upgrade")
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all connections."""
@@ -359,17 +395,24 @@ class PeerPort:
 def unpack_peer_message(
     received_frames: ReceivedFrames | None, min_envelope_frames: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
-    """Decode the last frame, which must follow at least `min_envelope_frames` envelope frames.
+    """Decode the last frame or the chunks, which must follow at least `min_envelope_frames` envelope frames.
 
     Counts malformed messages.
     """
     if received_frames is None:
         return None
     envelope, public_key, last_frame = received_frames
-    counters[PEER_RECEIVED_BYTES] += len(last_frame)
+    packed: Buffer = last_frame.buffer
+    if envelope is not None and len(envelope) >= MAX_FRAMES_PER_PEER_MESSAGE:
+        routing_id, marker, *chunks = envelope
+        if marker == peer.CHUNKS_MARKER:
+            envelope, packed = [routing_id], b"".join([*chunks, packed])
+        else:
+            envelope = None
+    counters[PEER_RECEIVED_BYTES] += len(packed)
     try:
         if envelope is not None and len(envelope) >= min_envelope_frames:
-            return (FromPeer(tuple(envelope), *peer.unpack(last_frame.buffer), public_key),)
+            return (FromPeer(tuple(envelope), *peer.unpack(packed), public_key),)
     except Malformed:
         pass
     counters["peer_frames_refused"] += 1

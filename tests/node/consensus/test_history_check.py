@@ -56,7 +56,9 @@ def test_follower_defers_leader_messages_until_log_divergence_check_passes():
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
         node.receive_raw_from_peer(1, message)
     request = read_outline(node)
-    assert node.pop_peer_messages(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
+    assert node.pop_peer_messages(peer.HeartbeatReply) == [
+        (1, peer.HeartbeatReply(1, 0, 0, True, supports_chunks=True))
+    ]
     assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
     assert node.handler.report(node.now)["commit_index"] == 0
     deliver_compare_reply(node, request)
