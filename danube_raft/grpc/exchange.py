@@ -113,6 +113,11 @@ class Exchange(ABC):
     def connection(self) -> object:
         """The identity of the connection."""
 
+    @property
+    @abstractmethod
+    def is_blocked(self) -> bool:
+        """Whether the response waits for the client to read."""
+
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
     ) -> None:

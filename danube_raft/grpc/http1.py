@@ -70,6 +70,10 @@ class Http1Exchange(Exchange):
     def connection(self) -> Http1:
         return self._connection
 
+    @property
+    def is_blocked(self) -> bool:
+        return self._connection.is_paused
+
     def abort(self) -> None:
         if not self.is_finished:
             self.drop()

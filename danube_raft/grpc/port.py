@@ -20,6 +20,8 @@ from danube_raft.grpc.listener import Listener, peer_host
 
 LIMIT_CHECK_INTERVAL_S = 1.0
 """Interval between checks of the connection limits."""
+SLOW_BUFFER_CHECKS = 3
+"""A connection is slow if it needs more than this many intervals to transfer as much as it buffers."""
 FLUSH_THRESHOLD_BYTES = 128 << 10
 """Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_BUDGET_S = 0.003
@@ -36,6 +38,8 @@ log = logging.getLogger("danube_raft.etcd")
 class BufferUsage(NamedTuple):
     """The memory that a connection holds. The port closes the connections that sort last."""
 
+    is_slow: bool
+    """Whether it has held the memory since the previous check, and has transferred little of it."""
     is_stalled: bool
     """Whether the client has stopped reading."""
     size_bytes: int
@@ -52,6 +56,8 @@ class HttpConnection(asyncio.Protocol):
         self._output_bytes = 0
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
+        self._transferred_bytes = self._last_buffered_bytes = 0
+        """The traffic since the last check of the limits, and the buffers at that check."""
         self._is_admitted = False
         self._partial_preface = b""
         self._input_backlog = b""
@@ -79,6 +85,8 @@ class HttpConnection(asyncio.Protocol):
             self._protocol = None
 
     def data_received(self, data: bytes) -> None:
+        if self._last_buffered_bytes:
+            self._transferred_bytes += len(data)
         if self._protocol is None:
             if not self._is_admitted:
                 return
@@ -166,6 +174,7 @@ class HttpConnection(asyncio.Protocol):
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
+        self._transferred_bytes += self._output_bytes
         output, self._output_chunks, self._output_bytes, self._is_flush_scheduled = self._output_chunks, [], 0, False
         if output and not self._transport.is_closing():
             self._transport.write(b"".join(output))
@@ -177,15 +186,17 @@ class HttpConnection(asyncio.Protocol):
 
     # ---------------------------------------------------------------- called by the port
 
-    def buffer_usage(self) -> BufferUsage:
-        """Return the memory that this connection holds."""
-        buffered_bytes = self._transport.get_write_buffer_size()
+    def check_buffers(self) -> BufferUsage:
+        """Return the memory that this connection holds. Called once per check of the limits."""
+        buffered_bytes, is_stalled = self._transport.get_write_buffer_size(), self._is_writing_paused
         if isinstance(self._protocol, Http2):
-            buffered_bytes += self._protocol.unsent_bytes + self._protocol.partial_message_bytes
-            return BufferUsage(not self._protocol.has_sent_queued_data, buffered_bytes)
+            buffered_bytes += self._protocol.unsent_bytes
+            is_stalled = not self._protocol.has_sent_queued_data
         if self._protocol is not None:
             buffered_bytes += self._protocol.partial_message_bytes
-        return BufferUsage(self._is_writing_paused, buffered_bytes)
+        is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
+        self._transferred_bytes, self._last_buffered_bytes = 0, buffered_bytes
+        return BufferUsage(is_slow, is_stalled, buffered_bytes)
 
     def abort(self) -> None:
         """Close the connection and discard buffered output."""
@@ -252,6 +263,8 @@ class GrpcPort:
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
         self.connections_max = connections_max
+        self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
+        """The limit on the buffers of all slow connections."""
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
         self._delayed_flush_connections: set[HttpConnection] = set()
@@ -346,9 +359,11 @@ class GrpcPort:
         self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
 
     def _shed_connections(self) -> None:
-        """Close connections until all buffers fit `MAX_PORT_BUFFER_BYTES`: stalled clients first, then by size."""
-        buffer_usages = {connection: connection.buffer_usage() for connection in self.connections}
-        excess_bytes = sum(usage.size_bytes for usage in buffer_usages.values()) - limits.MAX_PORT_BUFFER_BYTES
+        """Close connections until the buffers fit both limits: slow clients first, then stalled ones, then by size."""
+        buffer_usages = {connection: connection.check_buffers() for connection in self.connections}
+        total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
+        slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
+        excess_bytes = max(total_bytes - limits.MAX_PORT_BUFFER_BYTES, slow_bytes - self.max_slow_buffer_bytes)
         if excess_bytes <= 0:
             return
         closed_count = 0
@@ -358,9 +373,7 @@ class GrpcPort:
                 excess_bytes -= buffered_bytes
                 closed_count += 1
         log.warning(
-            "closed %d connections on the etcd port: client buffers exceeded %d MiB",
-            closed_count,
-            limits.MAX_PORT_BUFFER_BYTES >> 20,
+            "closed %d connections on the etcd port: client buffers held %d MiB", closed_count, total_bytes >> 20
         )
 
     async def drain(self, wait_s: float) -> None:

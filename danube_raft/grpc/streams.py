@@ -92,6 +92,10 @@ class Stream(Exchange):
     def connection(self) -> object:
         return self._connection
 
+    @property
+    def is_blocked(self) -> bool:
+        return self._queued_bytes > 0
+
     def abort(self) -> None:
         if not self.is_closed:
             self._connection.reset_backlogged_stream(self)

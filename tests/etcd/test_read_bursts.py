@@ -63,8 +63,8 @@ class Connection:
         self.sizes[self._stream_id] = 0
         self.socket.sendall(b"".join(frames))
 
-    def receive(self):
-        received = self.socket.recv(1 << 20)
+    def receive(self, max_bytes=1 << 20):
+        received = self.socket.recv(max_bytes)
         assert received, "the server closed the connection"
         data, offset = self._buffer + received, 0
         while (end := offset + 9 + int.from_bytes(data[offset : offset + 3])) <= len(data):
@@ -236,3 +236,49 @@ def test_range_above_the_memory_limit_names_the_cause(tmp_path):
         node.expect("90 MB under a limit of 400 MiB", (1, 1), 9 * 10**7, 120, "Range", **FLEET)
         (error,), _ = node.measure("270 MB under that limit", 1, 1, "Txn", success=[{"request_range": FLEET}] * 3)
         assert "this node does not have the memory" in error
+
+
+def list_behind_slow_readers(server, reader_count, path=None):
+    """Clients read 70 MB each at 1 MB/s, with gRPC or from a path of the gateway. Returns how many were aborted."""
+    is_done = threading.Event()
+
+    def read_slowly():
+        if path:
+            with urlopen(f"http://{server.address}/v3/{path}", b'{"key": "AA==", "range_end": "AA=="}', 15) as response:
+                while not is_done.wait(0.05):
+                    assert response.read(50_000)
+            return False
+        with closing(Connection(server.address)) as connection:
+            connection.start("Range", **FLEET)
+            while connection.sizes:
+                connection.receive(1 << 20 if is_done.wait(0.05) else 50_000)
+            return type(connection.outcomes[0]) is str
+
+    with ThreadPoolExecutor(reader_count) as pool:
+        readers = [pool.submit(read_slowly) for _ in range(reader_count)]
+        timer = threading.Timer(20, is_done.set)
+        timer.start()
+        try:
+            is_done.wait(5)
+            title = f"1.5 MB behind {reader_count} slow readers of {path or 'Range'}"
+            server.expect(title, (1, 1), 1_500_000, 150, "Range", **FLEET, limit=50)
+            assert not is_done.is_set(), "the list took more than 15 s"
+        finally:
+            timer.cancel()
+            is_done.set()
+    aborted_count = sum(reader.result() for reader in readers)
+    print(f"{aborted_count} slow readers were aborted")
+    return aborted_count
+
+
+@pytest.mark.parametrize("path", [None, "kv/range"])
+def test_slow_readers_delay_no_list(server, path):
+    server.fill(b"fleet/", 2_340, 30_000)
+    assert list_behind_slow_readers(server, 2, path) == 0
+
+
+def test_slow_readers_starve_no_list_under_a_memory_limit(tmp_path):
+    with running_node(tmp_path, memory_limit_bytes=512 << 20) as node:
+        node.fill(b"fleet/", 2_340, 30_000)
+        for reader_count in (2, 20):
+            assert list_behind_slow_readers(node, reader_count) < reader_count

@@ -35,9 +35,9 @@ def await_port(address):
 
 
 @contextmanager
-def running_node(directory, snapshot=None):
+def running_node(directory, snapshot=None, **settings):
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    node = RealNode(directory / "node", etcd_listen=address)
+    node = RealNode(directory / "node", etcd_listen=address, **settings)
     if snapshot is not None:
         addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
         node.run("node", "recover", "--data-dir", node.data_dir, *addresses, "--from", snapshot, check=True)
@@ -195,8 +195,20 @@ def has_ended(open_call):
     return not open_call.is_readable(0) and b"grpc-status" in open_call._headers
 
 
+def test_unread_snapshot_delays_no_other_with_spare_memory(tmp_path):
+    with running_node(tmp_path) as (node, address):
+        for number in range(24):
+            call_ok(address, "KV/Put", {"key": b"/%d" % number, "value": bytes(1 << 20)})
+        with start_call(address, "Maintenance/Snapshot", {}) as unread_call:
+            assert "blob" in unread_call.receive()
+            (converter,) = node.child("etcd").children()
+            assert "blob" in call(address, "Maintenance/Snapshot", {})
+            assert converter.is_running()
+
+
 def test_snapshot_conversions_run_serially_and_stop_with_their_rpc(tmp_path):
-    with running_node(tmp_path) as (node, address), ExitStack() as calls:
+    """The node has no spare memory for a second conversion."""
+    with running_node(tmp_path, memory_limit_bytes=450 << 20) as (node, address), ExitStack() as calls:
         # More than the flow-control window of the client, so that an unread call stays open.
         for number in range(24):
             call_ok(address, "KV/Put", {"key": b"/%d" % number, "value": bytes(1 << 20)})

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from contextlib import closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from google.protobuf import json_format
@@ -115,6 +116,17 @@ class Port:
         self.settle()
         return call
 
+    def pass_time(self, duration_s, slow_calls=()):
+        """Run the checks of this duration. `slow_calls` read a few bytes before each."""
+        for _ in range(int(duration_s / turns.STALL_CHECK_INTERVAL_S)):
+            for call in slow_calls:
+                if not (call.is_done or call.connection.resets()):
+                    call.connection.h2.increment_flow_control_window(20, call.stream_id)
+            self.settle()
+            for lane in self.link.lanes.values():
+                lane._check_stalls()
+        self.settle()
+
     def fill_lane(self):
         """Start lists of clients that do not read, until the lane is full."""
         calls = [self.start(self.connect(is_reading=False)) for _ in range(3)]
@@ -142,6 +154,7 @@ def port(monkeypatch):
         yield port
     for lane in port.link.lanes.values():
         assert (lane._started, lane._waiting, lane._waiting_bytes) == ({}, {}, 0)
+        assert (lane._parked, lane._deliveries) == ({}, {})
 
 
 @pytest.mark.parametrize("budget_bytes", [LIST_BYTES // 4, 3 * LIST_BYTES // 2])
@@ -197,7 +210,7 @@ def test_connection_that_does_not_read_delays_only_itself(port):
 def test_stalled_clients_lose_their_turns_in_a_full_lane(port):
     unread_calls = port.fill_lane()
     queued, waiting = port.start(unread_calls[0].connection), port.start()
-    for _ in range(int(turns.STALL_TIMEOUT_S / turns.STALL_CHECK_INTERVAL_S) + 1):
+    for _ in range(int(turns.STALL_TIMEOUT_S / turns.STALL_CHECK_INTERVAL_S) + turns.SLOW_CHECK_COUNT):
         port.settle()
         assert not waiting.is_done
         port.long_lane._check_stalls()
@@ -208,17 +221,96 @@ def test_stalled_clients_lose_their_turns_in_a_full_lane(port):
 
 def test_slow_client_keeps_its_turn(port, monkeypatch):
     monkeypatch.setattr(turns, "MIN_PROGRESS_BYTES", 1_000)
-    monkeypatch.setattr(turns, "STALL_TIMEOUT_S", 3 * turns.STALL_CHECK_INTERVAL_S)
-    unread_calls = port.fill_lane()
+    monkeypatch.setattr(turns.limits, "SLOW_READER_TIMEOUT_S", 3 * turns.STALL_CHECK_INTERVAL_S)
+    slow, stalled, _ = port.fill_lane()
     for _ in range(6):
         port.long_lane._check_stalls()
-        for call in unread_calls:
-            call.connection.h2.increment_flow_control_window(1_000, call.stream_id)
+        slow.connection.h2.increment_flow_control_window(1_000, slow.stream_id)
         port.settle()
-    assert not any(call.connection.resets() for call in unread_calls)
-    for call in unread_calls:
+    assert (slow.connection.resets(), stalled.connection.resets()) == ({}, {1: ErrorCode.INTERNAL_ERROR})
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("Range", ALL_KEYS),
+        ("Range", {**ALL_KEYS, "limit": 2}),
+        ("RangeStream", ALL_KEYS),
+        ("Txn", {"success": [{"request_range": ALL_KEYS}]}),
+    ],
+)
+def test_slow_clients_in_spare_memory_delay_no_read(port, method, fields):
+    for lane in port.link.lanes.values():
+        lane.budget_bytes, lane.measure_spare_bytes = VALUE_BYTES, lambda _: 9 * LIST_BYTES
+    slow_calls = [port.start(port.connect(is_reading=False), method, **fields) for _ in range(3)]
+    port.pass_time(2, slow_calls)
+    expected = port.call(method, **fields).response
+    for call in slow_calls:
         set_reading(call.connection, True)
     port.settle()
+    assert [call.response for call in slow_calls] == [expected] * 3
+
+
+def test_read_overtakes_slow_clients_without_spare_memory(port):
+    port.long_lane.budget_bytes = LIST_BYTES // 2
+    slow_calls = [port.start(port.connect(is_reading=False)) for _ in range(12)]
+    call = port.start(**ALL_KEYS, limit=4)
+    port.pass_time(turns.STALL_TIMEOUT_S + 1.5, slow_calls)
+    assert len(call.response.kvs) == 4
+    assert port.peak_held_bytes < 2 * LIST_BYTES
+
+
+def test_two_slow_clients_do_not_displace_each_other(port):
+    port.long_lane.budget_bytes = LIST_BYTES // 2
+    first, second = (port.start(port.connect(is_reading=False)) for _ in range(2))
+    port.pass_time(turns.STALL_TIMEOUT_S + 1)
+    assert first.connection.resets()
+    port.start(first.connection)
+    port.pass_time(turns.STALL_TIMEOUT_S + 1)
+    assert not second.connection.resets()
+
+
+def test_slow_client_yields_memory_that_another_read_lacks(port):
+    lane = port.long_lane
+    lane.budget_bytes, lane.measure_spare_bytes = LIST_BYTES // 4, lambda _: 2 * LIST_BYTES
+    slow = port.start(port.connect(is_reading=False))
+    port.pass_time(1)
+    lane.has_memory_for = lambda _: False
+    assert len(port.call("Range", **ALL_KEYS).response.kvs) == KEY_COUNT
+    assert slow.connection.resets()
+
+
+def test_response_is_charged_for_its_unsent_part(port):
+    call = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 4)
+    call.connection.h2.increment_flow_control_window(7 * LIST_BYTES // 2, call.stream_id)
+    port.settle()
+    (turn,) = port.long_lane._started
+    assert LIST_BYTES // 2 < turn.held_bytes < 5 * LIST_BYTES // 2, "the charge lags by at most one chunk"
+
+
+@pytest.mark.parametrize("seed", series(2, long=60))
+def test_random_slow_clients_starve_no_read_and_stay_in_bounds(port, seed):
+    rng, lane, slow_calls = random.Random(seed), port.long_lane, []
+    lane.budget_bytes, spare_bytes = rng.randrange(3_000, 2 * LIST_BYTES), seed % 4 * LIST_BYTES
+    lane.measure_spare_bytes = lambda _: spare_bytes
+    for _ in range(3):
+        limits = [rng.randint(10, KEY_COUNT) for _ in range(rng.randrange(6))]
+        slow_calls += [port.start(port.connect(is_reading=False), **ALL_KEYS, limit=limit) for limit in limits]
+        port.pass_time(rng.random(), slow_calls)
+        call = port.start(**ALL_KEYS, limit=(limit := rng.randint(4, KEY_COUNT)))
+        port.pass_time(turns.STALL_TIMEOUT_S + 4, rng.sample(slow_calls, len(slow_calls) // 2))
+        assert len(call.response.kvs) == limit
+        assert sum(turn.held_bytes for turn in lane._parked) <= spare_bytes
+    assert port.peak_held_bytes < lane.budget_bytes + 1.05 * (LIST_BYTES + turns.MAX_READERS * 3 * VALUE_BYTES)
+
+
+@pytest.mark.parametrize(("store_gib", "free_gib", "has_spare"), [(1, 20, True), (20, 20, False), (1, 0, False)])
+def test_spare_memory_leaves_what_the_store_needs(monkeypatch, store_gib, free_gib, has_spare):
+    monkeypatch.setattr(response_memory, "read_memory_limit", partial(MemoryLimit, 24 << 30, "RAM", free_gib << 30))
+    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_gib << 30})
+    link = SimpleNamespace(config=Config(), lanes=turns.create_lanes(), request=lambda *args: args[-1]((1, 1, 0)))
+    response_memory.ResponseMemory(link).configure_lanes()
+    assert {lane.measure_spare_bytes(0) > 0 for lane in link.lanes.values()} == {has_spare}
 
 
 def test_cancellation_frees_waiting_reading_and_sending_turns(port):

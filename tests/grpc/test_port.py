@@ -148,3 +148,29 @@ def closed_future(exchange):
     closed = asyncio.get_running_loop().create_future()
     exchange.on_close = lambda: closed.set_result(None)
     return closed
+
+
+@pytest.mark.parametrize("is_memory_small", [False, True])
+async def test_slow_uploads_are_closed_before_a_larger_new_upload(monkeypatch, is_memory_small):
+    arrivals, writers, exchanges = asyncio.Queue(), [], []
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        port._limit_check_timer.cancel()
+        if is_memory_small:
+            port.max_slow_buffer_bytes = 2_000
+        else:
+            monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5_000)
+        for size in (1_000, 2_000, 3_000):
+            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
+            writers[-1].write(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000\r\n\r\n")
+            exchanges.append(await arrivals.get())
+            exchanges[-1].set_partial_bytes(size)
+            port._shed_connections()
+        await asyncio.wait(map(closed_future, exchanges), timeout=10, return_when=asyncio.FIRST_COMPLETED)
+        were_closed = [each.is_finished for each in exchanges]
+        for writer in writers:
+            writer.close()
+        await port.drain(0)
+    assert were_closed == [False, True, False]

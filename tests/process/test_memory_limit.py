@@ -21,10 +21,10 @@ from danube_raft.node.transport import local_edge
 
 bind_or_connect = local_edge.bind_or_connect
 
-def limit_frames(socket, *arguments):
+def limit_frames(socket, *arguments, **options):
     if {process_name!r} in sys.argv and os.path.exists(__file__):
         socket.setsockopt(zmq.MAXMSGSIZE, 500_000)
-    bind_or_connect(socket, *arguments)
+    bind_or_connect(socket, *arguments, **options)
 
 local_edge.bind_or_connect = limit_frames
 """

@@ -31,6 +31,8 @@ class ChunkedMessage:
         self.items: deque[bytes | ChunkedMessage] = deque(items)
         self.record_bytes = 0
         """The size of what `add_records` and `add_element` have added."""
+        self._taken_bytes = 0
+        self._current_item: bytes | ChunkedMessage = b""
 
     def add_records(self, records: Iterable[WireRecord]) -> None:
         """Append records to a field of KeyValue messages."""
@@ -70,7 +72,15 @@ class ChunkedMessage:
     def take_items(self) -> Iterator[bytes | ChunkedMessage]:
         """Remove and yield the items."""
         while self.items:
-            yield self.items.popleft()
+            item = self._current_item = self.items.popleft()
+            item_bytes = len(item) if isinstance(item, bytes) else item.size_bytes
+            yield item
+            self._current_item, self._taken_bytes = b"", self._taken_bytes + item_bytes
+
+    @property
+    def freed_bytes(self) -> int:
+        """The size of the items, at any depth, that the consumer of `take_items` has finished."""
+        return self._taken_bytes + (0 if isinstance(self._current_item, bytes) else self._current_item.freed_bytes)
 
     def take_parts(self) -> Iterator[bytes]:
         """Yield the serialized message. This consumes the items."""

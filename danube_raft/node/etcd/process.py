@@ -107,12 +107,14 @@ class _EtcdProcess:
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
         self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
-        ResponseMemory(self._node_link).configure_lanes()
+        memory = ResponseMemory(self._node_link)
+        memory.configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
+        memory.configure_port(self._grpc_port)
         self._monitoring_port = GrpcPort(
             self._router.serve_only_monitoring,
             MAX_MONITORING_CONNECTIONS,

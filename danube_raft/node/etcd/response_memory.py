@@ -3,16 +3,19 @@
 A response must leave `required_free_bytes` under every limit. The operating system reports what is free under a cgroup
 and in RAM. A resource limit is compared with the size of this process, and the setting `memory_limit_bytes` with the
 store.
+
+Slow clients may hold only *spare* memory, which the sizing rule does not need for the current store.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
 from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
-from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes
+from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes, required_memory_bytes
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.memory import read_process_memory_bytes, read_resource_limits
@@ -20,6 +23,11 @@ from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 
 _USAGE_COUNTERS: Final = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
+
+SPARE_SHARE_DIVISOR = 3
+"""The two lanes and the snapshot exports each get this fraction of the spare memory."""
+SLOW_BUFFER_DIVISOR = 4
+"""The incomplete requests and small responses of slow clients are at most this fraction of the memory limit."""
 
 
 class ResponseMemory:
@@ -29,11 +37,17 @@ class ResponseMemory:
         self._link = link
         self._store_bytes = 0
 
+    def configure_port(self, port: GrpcPort) -> None:
+        """Fit the buffers of a port to the memory limit."""
+        if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
+            port.max_slow_buffer_bytes = limit.limit_bytes // SLOW_BUFFER_DIVISOR
+
     def configure_lanes(self) -> None:
         """Fit the lanes to the memory limit."""
         if (limit := apply_limit_setting(self._link.config, read_memory_limit())) is not None:
             for lane in self._link.lanes.values():
                 lane.budget_bytes = min(MAX_BUDGET_BYTES, limit.limit_bytes // BUDGET_DIVISOR)
+                lane.measure_spare_bytes = self.measure_spare_bytes
             self._link.lanes[LONG_LANE].has_memory_for = self.has_memory_for
 
     def has_memory_for(self, held_bytes: int) -> bool:
@@ -56,6 +70,17 @@ class ResponseMemory:
             self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
             free_amounts.append(limit.limit_bytes - IDLE_BYTES - self._store_bytes - held_bytes)
         return all(free_bytes >= required_free_bytes(limit) for free_bytes in free_amounts)
+
+    def measure_spare_bytes(self, held_bytes: int) -> int:
+        """Return how much memory the slow clients of a lane may hold, if they hold `held_bytes` now."""
+        # The reply serves the next call.
+        self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
+        if not self._store_bytes or (limit := apply_limit_setting(self._link.config, read_memory_limit())) is None:
+            return 0
+        spare_bytes = limit.limit_bytes - required_memory_bytes(self._store_bytes)
+        if limit.free_bytes is not None:
+            spare_bytes = min(spare_bytes, limit.free_bytes + held_bytes - required_free_bytes(limit))
+        return spare_bytes // SPARE_SHARE_DIVISOR
 
     def _on_status(self, reply: WireReply) -> None:
         if not reply[REPLY_STATUS]:

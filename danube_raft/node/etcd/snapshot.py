@@ -5,7 +5,8 @@
 2. The node takes a snapshot in its own format, which only admins may request. On a full disk, it does so in memory.
 3. A child process converts that file (`snapshot_export.py`). Its output is read only as fast as the client reads it.
 
-One export runs at a time, which bounds the memory for its index. The call of a client that stops reading fails.
+One export runs at a time, which bounds the memory for its index. A call does not wait long for a slow client, though,
+if the node has the spare memory for another export. The call of a client that stops reading fails.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -33,6 +35,7 @@ from danube_raft.node.etcd.service import (
     parse_status,
     serve_coroutine,
 )
+from danube_raft.node.etcd.turns import LONG_LANE
 from danube_raft.node.readiness import NO_SPACE_FOR_SNAPSHOT_MESSAGE
 from danube_raft.node.system.child_process import child_command
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
@@ -58,6 +61,10 @@ MAX_BATCH_BYTES: Final = 8 * RESPONSE_CHUNK_BYTES
 POLL_INTERVAL_S: Final = 0.05
 STALLED_CLIENT_TIMEOUT_S: Final = 60
 """How long a client may leave a batch of responses unread."""
+EXPORT_WAIT_S = 1.0
+"""How often a waiting call checks whether there is memory for another export."""
+EXPORTER_BYTES: Final = 64 << 20
+"""An export is assumed to need this much memory, plus the size of the store."""
 FAILOVER_WAIT_FACTOR: Final = 1.5
 """How long a call waits for a leader, in units of `election_max_ms`."""
 _READ_ONLY_MESSAGE: Final = (
@@ -92,12 +99,30 @@ class SnapshotCalls:
             )
         self._call_count += 1
         try:
-            async with self._export_lock:
+            async with self._take_export_turn(client):
                 return messages.SnapshotResponse(
                     blob=await _export_and_send(await _await_snapshot_file(client, index), call)
                 )
         finally:
             self._call_count -= 1
+
+    @asynccontextmanager
+    async def _take_export_turn(self, client: Client) -> AsyncIterator[None]:
+        """Hold the export lock, or proceed without it once the spare memory suffices for all further calls."""
+        has_lock = has_memory = False
+        while not (has_lock or has_memory):
+            try:
+                async with asyncio.timeout(EXPORT_WAIT_S):
+                    has_lock = await self._export_lock.acquire()
+            except TimeoutError:
+                export_bytes = EXPORTER_BYTES + (await _read_status(client)).get("state_memory_bytes", 0)
+                spare_bytes = client.link.lanes[LONG_LANE].measure_spare_bytes(0)
+                has_memory = (self._call_count - 1) * export_bytes <= spare_bytes
+        try:
+            yield
+        finally:
+            if has_lock:
+                self._export_lock.release()
 
 
 async def _catch_up_with_leader(client: Client) -> bool:

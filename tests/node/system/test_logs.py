@@ -4,6 +4,7 @@ import json
 import logging
 import re
 import sys
+import threading
 
 import pytest
 
@@ -22,6 +23,7 @@ def restore_logging(monkeypatch):
     root = logging.getLogger("danube_raft")
     original = root.handlers[:], root.propagate, root.level
     monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
     yield
     root.handlers[:], root.propagate, root.level = original
 
@@ -68,3 +70,13 @@ def test_log_level_applies_to_both_formats(capsys):
         output = capsys.readouterr().err
         assert "quiet" not in output
         assert output.count("loud") == 1
+
+
+def test_uncaught_exception_in_thread_is_logged(capsys):
+    logs.configure(Config(log_format="json"), "supervisor")
+    thread = threading.Thread(target=_fail, name="key-sender")
+    thread.start()
+    thread.join()
+    record = json.loads(capsys.readouterr().err)
+    assert record["message"] == "thread key-sender was terminated by AssertionError: durable ≤ last"
+    assert "_fail" in record["traceback"]
