@@ -22,6 +22,9 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
     A full store is an alarm of the member with the lowest node ID, so that all members report the same alarm.
     """
     full_node_ids = list(status.get("low_space_node_ids", ()))
+    if status.get("lost_file"):
+        # Liveness probes exclude NOSPACE. With CORRUPT, they would restart the node and so discard its data.
+        full_node_ids.append(node_id)
     if status.get("full"):
         full_node_ids.append(min((member["node_id"] for member in status.get("members", ())), default=node_id))
     if status.get("low_memory"):

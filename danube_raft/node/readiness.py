@@ -30,6 +30,16 @@ def describe_low_memory(node_id: int, capacity_bytes: int) -> str:
     )
 
 
+def describe_lost_file(name: str) -> str:
+    """Return why a node rejects writes after it has lost the file `name` of its store, and the remedy."""
+    return (
+        f"files of the data directory were removed or replaced (such as {name}), so the node rejects all writes, and "
+        "its memory may hold the last copy of the data; before you stop it, run `danube-raft snapshot save "
+        '--consistency stale` or `etcdctl snapshot save`, and see "Files were removed" in '
+        "docs/guides/troubleshooting.md"
+    )
+
+
 def _first_sentence(report: str) -> str:
     """The first sentence of a status field.
 
@@ -62,7 +72,9 @@ def fault_reasons(status: CoreStatus) -> list[str]:
             f"{_first_sentence(status['other_cluster'])}; check seed_nodes, "
             "which must list the nodes of one cluster only"
         )
-    if status.get("read_only"):
+    if status.get("lost_file"):
+        reasons.append(describe_lost_file(status["lost_file"]))
+    elif status.get("read_only"):
         reasons.append(
             "no space: the disk is full, and the node rejects all writes; free disk space, and "
             "the node resumes accepting writes automatically"

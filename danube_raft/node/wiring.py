@@ -34,6 +34,8 @@ from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
+from danube_raft.storage.files import convert_os_errors
+from danube_raft.storage.store_files import StoreFiles
 from danube_raft.wire.local import ProgressReport
 
 if TYPE_CHECKING:
@@ -141,7 +143,11 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
     min_free_bytes = RECLAIM_SPACE_THRESHOLD_FACTOR * boot.config.low_space_bytes
     compact_log = (lambda: None) if boot.read_only else store.compact
     measure_free_bytes = partial(reclaim_space, data_dir, min_free_bytes, compact_log)
-    return LogWriter(boot, store, mark_file, snapshot_io, time.perf_counter_ns, measure_free_bytes)
+    with convert_os_errors(data_dir, "read"):
+        files = StoreFiles(data_dir, store.database.find_lost_file, is_read_only=boot.read_only)
+    return LogWriter(
+        boot, store, mark_file, snapshot_io, time.perf_counter_ns, measure_free_bytes, files.find_lost_file
+    )
 
 
 def _build_kv_server(

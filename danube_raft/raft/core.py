@@ -197,6 +197,16 @@ class Core:
             and leader.is_waiting_for_peers(state)
         )
 
+    def become_passive(self, now: int) -> None:
+        """Report that no further write will become durable, including the writes in flight."""
+        state = self._state
+        state.advance_time(now)
+        state.passive = True
+        if state.role != FOLLOWER:
+            state.become_follower(state.term, 0)
+        if self.was_always_sole_voter:
+            state.commit_to(state.writes.durable_index)
+
     def enable_commit_offers(self) -> None:
         """Report that every member supports commit offers (`commit_offer.py`)."""
         self._state.are_commit_offers_enabled = True
@@ -510,7 +520,7 @@ class Core:
 
     @property
     def passive(self) -> bool:
-        """Whether this node is read-only because its disk is full. It then neither votes nor acknowledges entries."""
+        """Whether the disk of this node accepts no writes. It then neither votes nor acknowledges entries."""
         return self._state.passive
 
     @property

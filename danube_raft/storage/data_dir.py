@@ -158,6 +158,7 @@ class DataDir(LockedDir):
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
         self.log_path = self.path / "log"
+        self._status_when_locked: os.stat_result | None = None
 
     def check_has_data(self) -> None:
         """Raise ConfigInvalid if no node has run on the directory. Creates nothing, and needs no lock."""
@@ -234,11 +235,25 @@ class DataDir(LockedDir):
         assert self._lock_fd is None, "the data directory is already locked"
         with self._convert_errors("create or open it"):
             lock_fd = self._open_lock_file()
+            self._status_when_locked = self.path.stat()
         with self._locked(lock_fd, wait_ms):
             os.set_inheritable(lock_fd, inheritable)
             self._node_addresses = raft_address, client_address
             self._check_format()
             self._write_lock_holder(0)
+
+    def is_gone(self) -> bool:
+        """Whether the directory was emptied, renamed or replaced since `acquire`. False if it is unreadable."""
+        assert self._status_when_locked is not None, "the data directory is not locked"
+        try:
+            is_same_directory = os.path.samestat(self.path.stat(), self._status_when_locked)
+            has_other_lock = exists(self.path / "lock") and not os.path.samestat(
+                (self.path / "lock").stat(), os.fstat(self.lock_fd)
+            )
+            has_identity = any(exists(self.path / name) for name in ("identity.json", durable_mark.FILE_NAME))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError | NotADirectoryError)
+        return not is_same_directory or has_other_lock or not has_identity
 
     def read_identity(self) -> SavedIdentity | None:
         """Read the node's identity, or return None in a new directory. Raises Corrupt."""

@@ -280,6 +280,10 @@ class LogStore:
             if not keeps_suffix:
                 self._last_position = position
 
+    def resume_reads(self) -> None:
+        """Serve the entries that were durable before a failure. The caller must never write again."""
+        self.failure = None
+
     def close(self) -> None:
         """Close the log. Idempotent, and safe to call at any time."""
         with self._convert_errors("close the log") if self.failure is None else suppress(Exception):

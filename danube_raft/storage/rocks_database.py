@@ -16,9 +16,17 @@ from rocksdict import Rdict, WriteBatch
 
 from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal
 from danube_raft.storage import rocksdb_records
-from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, describe_os_error, disk_error, permission_remedy
+from danube_raft.storage.files import (
+    DISK,
+    DISK_ERROR_REMEDY,
+    convert_os_errors,
+    describe_os_error,
+    disk_error,
+    permission_remedy,
+)
 from danube_raft.storage.log_options import log_options
 from danube_raft.storage.set_aside import set_aside
+from danube_raft.storage.store_files import LogFiles
 
 SCAN_PROGRESS_INTERVAL_BYTES = 32 << 20
 SCAN_ENTRY_COST_BYTES = 1_024
@@ -27,6 +35,9 @@ SCAN_ENTRY_COST_BYTES = 1_024
 Each entry adds `SCAN_ENTRY_COST_BYTES` to the count, to account for its fixed processing cost.
 """
 SCAN_READAHEAD_BYTES = 2 << 20
+
+_replaced_databases: list[Rdict | None] = []
+"""These stay open, because RocksDB would flush into the database that now has their path, and delete its files."""
 
 
 class RocksDatabase:
@@ -45,6 +56,8 @@ class RocksDatabase:
         self._db: Rdict | None = None
         self._log_db: Rdict | None = None
         self._meta_db: Rdict | None = None
+        self._files: LogFiles | None = None
+        self._lost_wal_name = ""
 
     def open(self) -> None:
         """Open or create the database. Raises Corrupt if data files exist but CURRENT is missing."""
@@ -67,6 +80,8 @@ class RocksDatabase:
         self._meta_db = self._db.get_column_family("meta")
         self.log_family = self._db.get_column_family_handle("log")
         self.meta_family = self._db.get_column_family_handle("meta")
+        with convert_os_errors(self.path, "read"):
+            self._files = LogFiles(self.path)
 
     def _truncate_file(self, name: str, offset: int) -> None:
         os.truncate(self.path / name, offset)
@@ -81,13 +96,27 @@ class RocksDatabase:
     def write(self, batch: WriteBatch, *, synced: bool) -> None:
         """Apply the batch atomically. If `synced`, this batch and all earlier batches are durable on return.
 
-        If a crash loses a batch, it also loses all later batches.
+        If a crash loses a batch, it also loses all later batches. Raises DiskFailed if the WAL has lost its path.
         """
         assert self._db is not None, "the database is not open"
         self._db.write(batch)
         if synced:
             # `write` with sync would hold the GIL during the fsync; `flush_wal` releases it.
             self._db.flush_wal(True)
+            assert self._files is not None
+            if name := self._files.find_lost_wal():
+                self._lost_wal_name = name
+                raise DiskFailed(f"cannot write the log: {self.path / name} was removed or replaced")
+
+    def find_lost_file(self) -> str:
+        """Return the name of a file that was removed or replaced since `open`, or an empty string."""
+        if self._files is None:
+            return ""
+        return self._lost_wal_name or self._files.find_lost_file(self._list_table_names)
+
+    def _list_table_names(self) -> list[str]:
+        assert self._db is not None, "the database is not open"
+        return [file["name"].removeprefix("/") for file in self._db.live_files()]
 
     # No variable may hold a column family where an error can be raised: the traceback would keep the database open
     # after `close`.
@@ -169,6 +198,10 @@ class RocksDatabase:
     def close(self) -> None:
         """Close the database, so that it can be reopened. Idempotent."""
         database = self._db
+        if self._files is not None and self._files.is_replaced():
+            _replaced_databases.extend((database, self._log_db, self._meta_db))
+            database = None
+        self._files, self._lost_wal_name = None, ""
         # The column families keep the database open, so drop them first.
         self._log_db = self._meta_db = self.log_family = self.meta_family = self._db = None
         if database is not None:

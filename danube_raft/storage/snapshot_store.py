@@ -90,6 +90,18 @@ class SnapshotDir:
             self._delete(temp_names)
         return temp_names
 
+    def restore_directory(self) -> None:
+        """Create the directory again if it was removed. Raises DiskFailed."""
+        with convert_os_errors(self.directory, "create"):
+            self._file_system.make_directory(self.directory)
+
+    def is_missing(self, meta: SnapshotMeta) -> bool:
+        """Whether the snapshot's file was removed. False if the directory is unreadable."""
+        try:
+            return meta.name not in self._list_names()
+        except OSError as error:
+            return isinstance(error, FileNotFoundError | NotADirectoryError)
+
     def path(self, meta: SnapshotMeta) -> Path:
         return self.directory / meta.name
 

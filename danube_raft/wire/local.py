@@ -418,6 +418,18 @@ class FreeSpace(NamedTuple):
     syncs: tuple[int, float, float] = (0, 0.0, 0.0)
 
 
+FILE_CHECK_INTERVAL_MS = 1_000
+
+
+class FileCheck(NamedTuple):
+    """The result of the periodic check of the store's files, which consensus passes on to the kv-server.
+
+    Once `lost_file` names a file that was removed or replaced, the log-writer acknowledges no further write.
+    """
+
+    lost_file: str = ""
+
+
 class LogChunk(NamedTuple):
     """Reply to ReadLog: entries from its `first` on. Empty: the log does not hold `first`, or has purged it."""
 
@@ -537,7 +549,7 @@ Message = (
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge | InstallPoint | Recovered | Durable
     | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop | CheckSnapshot | SnapshotUnusable
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
-    | FreeSpace | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
+    | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
     | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients
 )  # fmt: skip

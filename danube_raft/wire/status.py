@@ -151,7 +151,9 @@ class ConsensusStatus(_SharedStatus, total=False):
     low_space_node_ids: Sequence[int]
     """The running members whose disk is nearly full or full, as far as this node knows."""
     read_only: bool
-    """Whether the node writes nothing to its disk, because the disk was full when it started."""
+    """Whether the node writes nothing to its disk, because the disk was full when it started or a file is lost."""
+    lost_file: str
+    """A file of the store that was removed or replaced while the node was running; absent if there is none."""
     disk_free_bytes: int | None
     """Free space on the disk that holds the data directory, in bytes; None until it is first measured."""
     cluster_time_ms: int

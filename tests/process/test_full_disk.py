@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import threading
 from http.client import HTTPConnection, HTTPException
 
@@ -56,6 +57,20 @@ def try_put(store):
     except DanubeRaftError:
         return False
     return True
+
+
+def test_space_freed_by_deleting_the_log_causes_no_restart(small_disk, tmp_path):
+    node = RealNode(small_disk / "data", low_space_bytes=16 * MIB, ballast_bytes=BALLAST_BYTES, space_check_ms=60_000)
+    node.log_path = tmp_path / "node.log"
+    with node, node.store(timeout_ms=2_000) as writer, node.store(timeout_ms=int(WAIT_S * 1_000)) as store:
+        store.put("/kept", 1)
+        fill_disk(small_disk)
+        until(lambda: put_until_rejected(writer) and store.status()["read_only"], "the read-only start")
+        shutil.rmtree(node.data_dir / "log")
+        (small_disk / "other").unlink()
+        until(lambda: store.status().get("lost_file"), "the node to notice")
+        node.run("snapshot", "save", str(tmp_path / "saved.snap"), "--endpoints", node.endpoint, check=True)
+        assert store.get("/kept").value == 1
 
 
 def test_full_disk_makes_node_read_only_until_space_frees(small_disk, tmp_path):

@@ -4,6 +4,7 @@ import base64
 import errno
 import os
 import signal
+import subprocess
 import sys
 import zlib
 
@@ -88,6 +89,12 @@ class Host:
         if self.process is not None:
             self.process.send_signal(signal_number)
             self.process.wait(START_S)
+
+    def restore(self, etcdutl, file):
+        """Restore a snapshot into the data directory, which must be absent or empty."""
+        names = ("name", "data-dir", "initial-advertise-peer-urls", "initial-cluster")
+        flags = [f"--{name}={self.flags[name]}" for name in names]
+        subprocess.run([etcdutl, "snapshot", "restore", file, *flags], check=True, timeout=START_S)
 
     def await_serving(self):
         def is_serving():

@@ -95,7 +95,9 @@ class SteppedNode:
             host=Host(memory_limit=self.read_memory_limit),
         )
         self.consensus = Consensus(boot, self._random, lambda: self.wall_ms, Counter())
-        self.log = LogWriter(boot, self.disk, self.mark, SnapshotIo(self.snapshots, CLUSTER_ID))
+        self.log = LogWriter(
+            boot, self.disk, self.mark, SnapshotIo(self.snapshots, CLUSTER_ID), find_lost_file=self._watch_files()
+        )
         self.handlers = {LOG: self.log, CONSENSUS: self.consensus, KV: self.kv}
         self._queues = {name: [] for name in self.handlers}
         for handler in self.handlers.values():
@@ -112,6 +114,9 @@ class SteppedNode:
         self.disk = self._memory_disk.log
         self.mark = self._memory_disk.mark
         self.snapshots = MemorySnapshots(self._memory_disk.directory, CLUSTER_ID)
+
+    def _watch_files(self):
+        """The log-writer's check for lost files. There is none unless a subclass overrides this."""
 
     def surviving_disk(self):
         """The disk of this closed node, for use by a later node."""

@@ -65,6 +65,7 @@ LOCAL_MESSAGES = [
     local.ChunkStaged(9, 3, 8, False),
     local.SpaceStatus(True, 9),
     local.FreeSpace(9),
+    local.FileCheck("mark"),
     local.LeaderRequest(9, ("remove", 4)),
     local.LeaderResult(9, (0, "x")),
     local.TransferLeadership(),

@@ -103,7 +103,7 @@ class DiskSpace(Collaborator):
 
     def before_output(self, core: Core, now: int) -> None:
         """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
-        is_own_disk_low = core.low_space = self.is_low or core.passive
+        is_own_disk_low = core.low_space = self.is_low or self._state.boot.read_only
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
             self._next_leader_transfer_at = now + (
@@ -112,7 +112,7 @@ class DiskSpace(Collaborator):
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        is_low = is_own_disk_low or core.leader_low_space
+        is_low = is_own_disk_low or core.passive or core.leader_low_space
         space_status = SpaceStatus(
             is_low, core.read_only_node_commit_index, *core.cluster_memory, *self._free_and_spare_bytes
         )
@@ -124,7 +124,7 @@ class DiskSpace(Collaborator):
         return {
             "low_space": self.is_low,
             "low_space_node_ids": core.low_space_node_ids,
-            "read_only": self._state.boot.read_only,
+            "read_only": core.passive,
             "disk_free_bytes": self.free_bytes,
         }
 

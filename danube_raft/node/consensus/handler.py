@@ -44,6 +44,7 @@ from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
+from danube_raft.node.consensus.lost_files import LostFiles
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
 from danube_raft.node.consensus.memory_capacity import MemoryCapacities
@@ -148,6 +149,7 @@ class Consensus(Handler):
             MemoryCapacities(state.identity.node_id),
             # Must follow `MemoryCapacities`, whose result it passes to the kv-server.
             DiskSpace(state, elections.record_leader_transfer),
+            LostFiles(state),
             snapshots,
             LeaderlessLogger(nodes),
             self._commit_index_sender,

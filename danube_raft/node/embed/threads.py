@@ -101,7 +101,7 @@ class ThreadedNode:
                 if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):
                     self._serve(next_boot(self._config, data_dir, keys), log_queue)
                     for error in self._errors:
-                        if isinstance(error, RaftStateLost):
+                        if isinstance(error, RaftStateLost) and not data_dir.is_gone():
                             assign_new_id(self._config, data_dir, error.message)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)

@@ -22,6 +22,7 @@ from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.service import Client, NodeRequest, parse_status
+from danube_raft.node.readiness import describe_lost_file
 from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
@@ -55,7 +56,7 @@ def _liveness_read(has_leader: bool) -> Check:
 
 
 def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
-    """Whether the node serves linearizable reads although its full disk keeps it from leading."""
+    """Whether the node serves linearizable reads although its disk keeps it from leading."""
     status = parse_status(status_reply)
     voter_ids = [member["node_id"] for member in status.get("members", ()) if member["kind"] != "learner"]
     return bool(status.get("read_only")) and voter_ids == [status["node_id"]]
@@ -69,7 +70,10 @@ def _linearizable_read(has_leader: bool) -> Check:
 
 
 def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
-    alarms = active_alarms((yield NodeRequest(StatusOp())))
+    status_reply = yield NodeRequest(StatusOp())
+    if lost_file := parse_status(status_reply).get("lost_file"):
+        return describe_lost_file(lost_file)
+    alarms = active_alarms(status_reply)
     return "alarm activated: CORRUPT" if any(alarm_kind == "corrupt" for _, alarm_kind in alarms) else ""
 
 
@@ -146,7 +150,8 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
     # A load balancer must keep the members that still accept writes.
     for _, kind in find_blocking_alarms(status, node_id):
         if kind.upper() not in excluded:
-            return f"ALARM {kind.upper()}"
+            cause = f": {describe_lost_file(status['lost_file'])}" if status.get("lost_file") else ""
+            return f"ALARM {kind.upper()}{cause}"
     if is_serializable:
         return (yield from _liveness_read(has_leader))
     if has_leader and status.get("etcd_member_pending"):

@@ -16,6 +16,7 @@ from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.wire.client import (
     LARGE_REQUEST_BELOW_LEVEL,
+    LOST_FILE,
     REPLY_CLUSTER_ID,
     REPLY_NODE_ID,
     REPLY_REVISION,
@@ -164,6 +165,8 @@ def translate_error(reply: WireReply) -> EtcdError:
         # The port has applied etcd's own limits (`request_limits.py`), so the message names one that etcd lacks.
         status, text = _ERRORS_BY_CODE[code]
         status_and_text = status, f"{text}: {message}"
+    elif code == errors.NoSpace.code and details == LOST_FILE:
+        status_and_text = Status.RESOURCE_EXHAUSTED, message
     elif code == errors.Rejected.code and details == ALARM_ACTIVE:
         status_and_text = Status.DATA_LOSS, "corrupt cluster"
     status, text = status_and_text or (Status.INVALID_ARGUMENT, str(message))

@@ -68,7 +68,8 @@ EXPORTER_BYTES: Final = 64 << 20
 FAILOVER_WAIT_FACTOR: Final = 1.5
 """How long a call waits for a leader, in units of `election_max_ms`."""
 _READ_ONLY_MESSAGE: Final = (
-    "cannot take a snapshot: the disk of this node is full, so it lacks the latest writes; try another node"
+    "cannot take a snapshot: the disk of this node is full or has lost files, so it lacks the latest writes; "
+    "try another node"
 )
 
 log = logging.getLogger("danube_raft.etcd")

@@ -44,11 +44,12 @@ from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import BatchQueue
-from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, describe_lost_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
     CONSISTENCY,
+    LOST_FILE,
     MIN_REVISION,
     MIN_REVISION_CLUSTER_ID,
     OP,
@@ -61,7 +62,14 @@ from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
-from danube_raft.wire.local import ReadIndex, ReadReady, SpaceStatus, TransferLeadership, TransferLeadershipReply
+from danube_raft.wire.local import (
+    FileCheck,
+    ReadIndex,
+    ReadReady,
+    SpaceStatus,
+    TransferLeadership,
+    TransferLeadershipReply,
+)
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, ReadTxnOp, TxnOp, count_branch_items, longest_list_length
 
@@ -94,6 +102,7 @@ class Admission(Service):
 
     def __init__(self, replica: Replica, access: Access, memory: MemoryMonitor, batches: BatchQueue) -> None:
         self.messages = {
+            FileCheck: self._on_file_check,
             ReadReady: self._on_read_ready,
             SpaceStatus: self._on_space_status,
             TransferLeadershipReply: self._on_leadership_transfer_reply,
@@ -115,6 +124,7 @@ class Admission(Service):
         """Stale reads are served once everything that was known to be committed at the start is applied."""
         self._client_port_open_deadline = NEVER
         self._space_status = SpaceStatus(low=False)
+        self._lost_file = ""
         self._shutdown_deadline = NEVER
         self._leadership_transfer_reply: TransferLeadershipReply | None = None
 
@@ -184,7 +194,9 @@ class Admission(Service):
         feature_gate.check_write(request.fields, machine.feature_level, request.size)
 
     def check_not_read_only(self) -> None:
-        """Raise NoSpace if this node was started on a full disk, because it could never apply what it proposes."""
+        """Raise NoSpace if this node cannot write its log, because it could never apply what it proposes."""
+        if self._lost_file:
+            raise NoSpace(describe_lost_file(self._lost_file), LOST_FILE)
         if self._space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
 
@@ -230,6 +242,11 @@ class Admission(Service):
         else:
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
+
+    def _on_file_check(self, message: FileCheck, now: int) -> None:  # noqa: ARG002
+        self._lost_file = message.lost_file
+        if self._client_port_open_deadline == NEVER and not self._replica.config.has_client_port:
+            self._replica.outbox.append((CLIENTS, OpenPort()))
 
     def _on_space_status(self, space_status: SpaceStatus, now: int) -> None:  # noqa: ARG002
         self._space_status = space_status

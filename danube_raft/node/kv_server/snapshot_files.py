@@ -46,7 +46,7 @@ class SnapshotFiles:
     """The snapshots of one node.
 
     `progress` is called repeatedly with a human-readable status while a snapshot is loaded. `on_state_loaded` is called
-    once a loaded state is in use. `read_only` means that the disk is full, so no snapshots are written.
+    once a loaded state is in use. `read_only` means that no snapshots are written to the disk.
     """
 
     def __init__(

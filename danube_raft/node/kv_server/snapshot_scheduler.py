@@ -18,6 +18,9 @@ state. A failure, even a full disk, affects only that snapshot: the node logs it
 `snapshot_backoff_max_ms` later. A node that was started on a full disk writes no snapshots. If the disk cannot hold a
 snapshot that a client requests, `memory_snapshot.py` takes it.
 
+If the newest snapshot is removed while the rest of the store is intact, the node takes another at once. If other files
+are lost too, it no longer uses the directory.
+
 Consensus chooses the snapshot to load at startup, and reports when a snapshot from the leader has been installed.
 
 A file can become corrupt after it was written, and then no node that needs it can catch up. If a snapshot cannot be
@@ -33,6 +36,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from danube_raft.config import MIB, NEVER
@@ -127,6 +131,7 @@ class SnapshotService(Service):
             local.CheckSnapshot: self._start_verification,
             Chain: self._on_chain_hash,
             local.SpaceStatus: self._on_space_status,
+            local.FileCheck: self._on_file_check,
         }
         self.files = files
         self._replica = replica
@@ -204,6 +209,29 @@ class SnapshotService(Service):
             self.wake(self._backoff_ends_at)
         if self._space_status.low:
             self.wake()
+
+    # ---------------------------------------------------------------- removed files
+
+    def _on_file_check(self, message: local.FileCheck, now: int) -> None:
+        if message.lost_file:
+            self.files.read_only = True
+            self._jobs.abandon(self._job)
+            while (meta := self.files.newest) is not None:
+                self._discard_snapshot(meta)
+        elif not self.files.read_only:
+            with suppress(DiskFailed):
+                self.files.store.restore_directory()
+            self._replace_removed_snapshots(now)
+
+    def _replace_removed_snapshots(self, now: int) -> None:
+        while not self.is_busy and (meta := self.files.newest) is not None and self.files.store.is_missing(meta):
+            log.warning("snapshot %s was removed, but a restart may need it: taking a new snapshot", meta.name)
+            self._discard_snapshot(meta)
+            self.request_snapshot(now)
+
+    def _discard_snapshot(self, meta: SnapshotMeta) -> None:
+        self.files.mark_unusable(meta)
+        self._replica.send(SnapshotUnusable(meta.index, meta.term))
 
     # ---------------------------------------------------------------- disk space
 
@@ -380,8 +408,7 @@ class SnapshotService(Service):
                 corruption = outcome.decode(errors="replace")
                 log.warning("%s; deleted the corrupt snapshot, taking a new one; check the disk", corruption)
                 self._replica.counters["snapshots_damaged"] += 1
-            self.files.mark_unusable(meta)
-            self._replica.send(SnapshotUnusable(meta.index, meta.term))
+            self._discard_snapshot(meta)
             self._snapshot_due_at = max(now, self._failure_backoff_until)
 
     def report(self) -> KvStatus:
@@ -410,6 +437,7 @@ class SnapshotService(Service):
         if not applied_index:
             raise NoLeader("this node has not applied any entry yet; try another node")
         index = op.index or applied_index
+        self._replace_removed_snapshots(now)
         newest = self.files.newest
         meta = (
             newest if newest is not None and newest.index >= index else self._memory_snapshot.find_covering(index, now)

@@ -55,7 +55,7 @@ from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_REQUEST_DURATION_MS
-from danube_raft.wire.local import Propose, ProposeRejected
+from danube_raft.wire.local import FileCheck, Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import TXN, TxnOp
 
@@ -343,6 +343,14 @@ class BatchQueue:
             self.next_tick_at = min(self.next_tick_at, batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS)
         return retried_proposals, expired_requests
 
+    def expire_all(self, now: int) -> None:
+        """Make the next `tick` fail every pending request."""
+        for batch in self.pending.values():
+            for position, waiter in enumerate(batch.waiters):
+                if isinstance(waiter, ClientRequest):
+                    batch.waiters[position] = waiter._replace(deadline=now)
+                    batch.deadline = self.next_tick_at = now
+
     def _expire_overdue_requests(self, batch: Batch, now: int) -> list[ExpiredRequest]:
         client_waiters = [
             (position, waiter) for position, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)
@@ -399,7 +407,7 @@ class WriteService(Service):
     """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
-        self.messages = {ProposeRejected: self._on_proposal_rejected}
+        self.messages = {ProposeRejected: self._on_proposal_rejected, FileCheck: self._on_file_check}
         self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.propose_read_heavy_write)
         self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
@@ -486,6 +494,11 @@ class WriteService(Service):
     def role_changed(self, now: int) -> None:
         self._replica.send(*self.batches.leader_changed(self._replica.role.leader_id != 0, now))
         self.wake(self.batches.next_tick_at)
+
+    def _on_file_check(self, message: FileCheck, now: int) -> None:
+        if message.lost_file:
+            self.batches.expire_all(now)
+            self.wake()
 
     def _on_proposal_rejected(self, message: ProposeRejected, now: int) -> None:
         self.batches.schedule_retry(message.seq, message.reason, message.by_other_node, now)

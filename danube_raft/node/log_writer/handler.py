@@ -9,6 +9,8 @@
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
   the term and vote are also in the durable mark (`storage/mark_keeper.py`).
 - A failed write is never acknowledged and never retried. The error propagates from `tick` and terminates the process.
+- If a file of the store is lost (`storage/store_files.py`), the process reports that instead of exiting, because a
+  restart would discard the state in memory. From then on it only reads, through the files that it has open.
 - If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with RaftStateLost. At startup
   this happens before it sends anything. The supervisor then assigns the node a new ID.
 - If the leader's snapshot contradicts the hash chain of this log, the process exits with HistoryConflict.
@@ -25,7 +27,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, HistoryConflict, RaftStateLost
+from danube_raft.errors import Corrupt, Fatal, HistoryConflict, RaftStateLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
@@ -49,7 +51,9 @@ PURGE_COST_BYTES = 64 << 20
 """A purge counts as a write of this size, so that on a small volume the space that it frees is noticed at once."""
 
 _MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
-_Job = _MUTATING_JOBS | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
+_DURABLE_READ_JOBS = local.ReadLog | local.GetChain | local.ReadChunk
+"""Their results stay correct if later writes are dropped."""
+_Job = _MUTATING_JOBS | _DURABLE_READ_JOBS | local.GetOutline | local.CompareEntry
 
 
 class LogWriter(Handler):
@@ -57,7 +61,7 @@ class LogWriter(Handler):
 
     `mark_file` holds the durable mark of the log in `store`. `snapshot_io` reads and writes snapshot chunks.
     `stopwatch` times the synced writes. `free_bytes` measures the free disk space, which is reported to consensus every
-    `space_check_ms`, and after the log has used a part of that space.
+    `space_check_ms`, and after the log has used a part of that space. `find_lost_file` checks the store's files.
     """
 
     name = LOG
@@ -70,6 +74,7 @@ class LogWriter(Handler):
         snapshot_io: SnapshotIo,
         stopwatch: Stopwatch = null_stopwatch,
         free_bytes: Callable[[], int] | None = None,
+        find_lost_file: Callable[[], str] | None = None,
     ) -> None:
         super().__init__()
         config = boot.config
@@ -87,6 +92,12 @@ class LogWriter(Handler):
         self._measure_free_bytes = free_bytes
         self._read_only = boot.read_only
         self._disk_space_check_interval_ms = config.space_check_ms
+        if boot.read_only:
+            # The supervisor waits for this measurement before it lets the node write again.
+            self._disk_space_check_interval_ms = min(config.space_check_ms, local.FILE_CHECK_INTERVAL_MS)
+        self._find_lost_file = find_lost_file
+        self._lost_file = ""
+        self._next_file_check_at = NEVER
         self._next_disk_space_check_at = NEVER
         self._bytes_until_disk_space_check = NEVER
         self._last_write_seq = 0
@@ -103,6 +114,7 @@ class LogWriter(Handler):
         self._now = now
         recovered_log = self._durable_mark_keeper.open(now, self._previous_node_ids, read_only=self._read_only)
         self._next_disk_space_check_at = NEVER if self._measure_free_bytes is None else now
+        self._next_file_check_at = NEVER if self._find_lost_file is None else now
         self._ready = True
         self._send(
             local.Recovered(
@@ -129,12 +141,36 @@ class LogWriter(Handler):
     def tick(self, now: int) -> None:
         """Execute the queued jobs, up to one full group of writes or the same number of bytes read.
 
-        Any error terminates the process.
+        Any error terminates the process, unless a lost file explains it.
         """
         self._now = now
+        if now >= self._next_file_check_at:
+            self._check_files()
+        try:
+            self._execute_due_work(now)
+        except Fatal:
+            if not self._check_files():
+                raise
+
+    def _check_files(self) -> bool:
+        """Report to consensus, and return, whether a file is lost."""
+        if self._find_lost_file is not None:
+            self._lost_file = self._lost_file or self._find_lost_file()
+            self._next_file_check_at = self._now + local.FILE_CHECK_INTERVAL_MS
+            self._send(local.FileCheck(self._lost_file))
+        if self._lost_file:
+            self._measure_free_bytes = None
+            self._next_disk_space_check_at = self._durable_mark_keeper.tick_at = NEVER
+            self._store.resume_reads()
+        return bool(self._lost_file)
+
+    def _execute_due_work(self, now: int) -> None:
         self._durable_mark_keeper.tick(now)
         processed_bytes = 0
         while self._jobs and processed_bytes < self._write_group_max_bytes:
+            if self._lost_file and not isinstance(self._jobs[0], _DURABLE_READ_JOBS):
+                self._jobs.popleft()
+                continue
             try:
                 processed_bytes += self._execute_next_jobs(self._write_group_max_bytes - processed_bytes)
             except HistoryConflict:
@@ -148,14 +184,16 @@ class LogWriter(Handler):
             self._next_disk_space_check_at = now + self._disk_space_check_interval_ms
             self._snapshot_io.tick(now)
             free_bytes = self._measure_free_bytes()
+            if self._read_only and self._check_files():
+                return  # space that the store's own files have freed must not cause a restart
             self._bytes_until_disk_space_check = max(free_bytes // FREE_SPACE_DIVISOR, MIN_BYTES_PER_SPACE_CHECK)
             self._send(local.FreeSpace(free_bytes, self._fsync_durations.summarize_recent()))
 
     def next_timer(self) -> int:
-        """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
+        """Now, if jobs are left; else when the durable mark, the file check or the space check is due."""
         if self._jobs:
             return self._now
-        return min(self._durable_mark_keeper.tick_at, self._next_disk_space_check_at)
+        return min(self._durable_mark_keeper.tick_at, self._next_disk_space_check_at, self._next_file_check_at)
 
     def report(self, now: int) -> LogStatus:  # noqa: ARG002
         return {"log_fsync_seconds": self._fsync_durations.report()}
@@ -163,7 +201,11 @@ class LogWriter(Handler):
     def close(self) -> None:
         self._snapshot_io.close()
         self._durable_mark_keeper.close()
-        self._store.close()
+        try:
+            self._store.close()
+        except Fatal:
+            if not self._lost_file:
+                raise
 
     def _execute_next_jobs(self, max_bytes: int) -> int:
         """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
@@ -209,7 +251,8 @@ class LogWriter(Handler):
         elif isinstance(job, local.CommitIndex):
             self._durable_mark_keeper.record_commit(job.index)
         elif isinstance(job, local.GetChain):
-            if not self._read_only:
+            # The kv-server is about to write a snapshot, which must not go into a directory that has replaced this one.
+            if not (self._check_files() or self._read_only):
                 self._durable_mark_keeper.before_snapshot(job.index)
             self._send(local.Chain(*self._store.position_at(job.index)))
         elif isinstance(job, local.GetOutline | local.CompareEntry):

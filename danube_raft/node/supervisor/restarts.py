@@ -28,7 +28,7 @@ from pathlib import Path
 
 from danube_raft import errors
 from danube_raft.config import Config
-from danube_raft.storage.disk_space import Ballast, free_bytes
+from danube_raft.storage.disk_space import Ballast
 
 RESTART_DELAY_MS = 50
 MAX_RESTART_DELAY_MS = 5_000
@@ -131,11 +131,11 @@ class FullDisk:
         )
         return 0
 
-    def has_space_again(self, now: int) -> bool:
+    def has_space_again(self, now: int, free_bytes: int) -> bool:
         """Whether the node is read-only and could write again."""
         if not self.read_only or now < self._read_only_until:
             return False
-        return free_bytes(self._data_dir_path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
+        return free_bytes >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
 
     def leave_read_only(self, now: int) -> None:
         """Leave read-only mode at the next start, because space is available again."""

@@ -3,7 +3,8 @@
 The core processes (log-writer, consensus and kv-server) run and fail as a unit. When one exits or stops making
 progress, the supervisor kills the others and restarts all three in a new boot epoch. `restarts.py` decides the delay,
 or that the node stays down. If the disk has lost a vote or acknowledged entries, the node first gets a new node ID
-(`rejoin.py`).
+(`rejoin.py`). If the whole store was removed or replaced, the node exits, because only a new start locks and checks
+what is now at that path.
 
 The supervisor holds the lock on the data directory. Its children inherit the lock, so no other node can start on the
 directory while a child is still running, for example stuck in disk I/O.
@@ -136,6 +137,11 @@ class Supervisor:
                 self._view.record_exit(outcome.reason, _wall_ms(), *self._failed_process_and_cause)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 self._kill_children()
+                if self._data_dir.is_gone():
+                    raise errors.DiskFailed(
+                        f"the data directory {self._data_dir.path} was emptied or replaced while the node was running; "
+                        "check that its volume is mounted, and restart the node"
+                    )
                 if isinstance(outcome.error, errors.RaftStateLost):
                     self._data_loss_reason = outcome.error.message
                 delay_ms = self._restart_policy.next_delay_ms(outcome)
@@ -273,20 +279,33 @@ class Supervisor:
                 if not view.ready:
                     view.record_cpu_time(now, read_main_thread_cpu_ms(view.pid))
             previous_check_at = now
-            if restart := self._etcd_process.monitor(now, self._start_child):
-                self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
-                self._fail_if_etcd_port_cannot_open()
-            self._view.etcd = self._etcd_process.view
+            self._monitor_etcd_process(now)
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
             if exited_child is not None:
                 return self._describe_root_cause_exit(exited_child)
-            if self._full_disk.has_space_again(now):
+            if self._can_leave_read_only(now):
                 return SPACE_AVAILABLE_REASON
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
                 self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())
                 return self._dump_stacks(stuck_child, now)
+
+    def _can_leave_read_only(self, now: int) -> bool:
+        """Uses the log-writer's measurement, which excludes space that was freed by deleting the store."""
+        status = self._view.report(CONSENSUS)
+        return not status.get("lost_file") and self._full_disk.has_space_again(now, status.get("disk_free_bytes") or 0)
+
+    def _monitor_etcd_process(self, now: int) -> None:
+        try:
+            if restart := self._etcd_process.monitor(now, self._start_child):
+                self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
+                self._fail_if_etcd_port_cannot_open()
+        except errors.Fatal:
+            # Without its files, the node must keep its core processes even if the etcd process cannot start again.
+            if not self._view.report(CONSENSUS).get("lost_file"):
+                raise
+        self._view.etcd = self._etcd_process.view
 
     def _fail_if_etcd_port_cannot_open(self) -> None:
         """Like etcd, a node whose only client port is the etcd port exits if it cannot open that port at the start."""
@@ -460,5 +479,10 @@ class Supervisor:
             child.close()
         self._children.clear()
         # The error that stopped the node is more important than a cleanup error. The next start clears the directory.
-        with contextlib.suppress(errors.DiskFailed):
-            clear_run_dir(Path(self._config.data_dir, RUN_DIR))
+        with contextlib.suppress(errors.DiskFailed, OSError):
+            run_dir = Path(self._config.data_dir, RUN_DIR)
+            if run_dir.exists():
+                clear_run_dir(run_dir)
+                # A start and a restore both reject an emptied directory that still has an entry.
+                if list(run_dir.parent.iterdir()) == [run_dir]:
+                    run_dir.rmdir()

@@ -198,6 +198,7 @@ class ClientPort:
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
+        self._is_listening = self._was_local_socket_missing = False
 
     def key_of_connection(self, public_key: str) -> str:
         """Return the key whose permissions a connection has. `public_key` is empty for a connection without CURVE."""
@@ -244,6 +245,10 @@ class ClientPort:
         return list(send_failures.values())
 
     def _start_listening(self) -> None:
+        if self._is_listening:
+            self._restore_local_socket(local_socket_path(self._config.data_dir))
+            return
+        self._is_listening = True
         if self.internal_address:
             # Each bind reads these options. The etcd process has already applied the limits to its clients' requests,
             # and bounds their number. One iteration may have a reply message for each of their hosts and users.
@@ -271,6 +276,16 @@ class ClientPort:
         # This affects only later binds, so the etcd process still authenticates.
         self.socket.curve_server = False
         bind_or_connect(self.socket, url, bind=True)
+
+    def _restore_local_socket(self, path: Path) -> None:
+        """Listen again if the socket was missing at the previous call too, so that a running `rm -r` can finish."""
+        is_missing = not os.path.lexists(path)
+        if is_missing and self._was_local_socket_missing:
+            with suppress(OSError, zmq.ZMQError):
+                path.parent.mkdir(mode=0o700, exist_ok=True)
+                make_private(path.parent)
+                self.socket.bind(ipc_url(self._config.client_listen_endpoint))
+        self._was_local_socket_missing = is_missing
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""

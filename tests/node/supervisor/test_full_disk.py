@@ -12,6 +12,7 @@ from danube_raft.node.supervisor.restarts import (
 )
 
 MIB = 1 << 20
+FREE_BYTES = 2 * MIB
 CONFIG = replace(Config(), low_space_bytes=0, ballast_bytes=MIB)
 
 
@@ -19,8 +20,8 @@ def read_only_ms(disk, now):
     """How long the node stays read-only if a write fails at `now` while the disk still reports free space."""
     assert disk.enter_read_only(now) == 0
     delays_ms = (0, *(READ_ONLY_BACKOFF_INITIAL_MS << n for n in range(20)), MAX_READ_ONLY_BACKOFF_MS)
-    duration_ms = min(delay_ms for delay_ms in delays_ms if disk.has_space_again(now + delay_ms))
-    assert not duration_ms or not disk.has_space_again(now + duration_ms - 1)
+    duration_ms = min(delay_ms for delay_ms in delays_ms if disk.has_space_again(now + delay_ms, FREE_BYTES))
+    assert not duration_ms or not disk.has_space_again(now + duration_ms - 1, FREE_BYTES)
     disk.leave_read_only(now + duration_ms)
     return duration_ms
 
@@ -40,14 +41,14 @@ def test_read_only_start_on_full_disk_is_retried(tmp_path):
     disk = FullDisk(CONFIG, tmp_path)
     assert disk.enter_read_only(10) == 0
     assert [disk.enter_read_only(now) for now in range(20, 1_000)] == [NO_SPACE_RETRY_MS] * 980
-    assert disk.has_space_again(1_000)
+    assert disk.has_space_again(1_000, FREE_BYTES)
 
 
 def test_disk_without_space_for_ballast_stays_read_only(tmp_path):
     disk = FullDisk(replace(CONFIG, low_space_bytes=1 << 62), tmp_path)
-    assert not disk.has_space_again(10)
+    assert not disk.has_space_again(10, FREE_BYTES)
     assert disk.enter_read_only(10) == 0
-    assert not disk.has_space_again(10 + MAX_READ_ONLY_BACKOFF_MS)
+    assert not disk.has_space_again(10 + MAX_READ_ONLY_BACKOFF_MS, FREE_BYTES)
 
 
 def test_repeatedly_full_disk_backs_off_exponentially(tmp_path):

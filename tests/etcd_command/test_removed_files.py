@@ -1,0 +1,81 @@
+"""Files are removed under real nodes. `tests/node/test_lost_files.py` has the other kinds of removal."""
+
+import subprocess
+import sys
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+from conversion_hosts import DANUBE_RAFT, Hosts, encode
+from ports import free_ports
+from real_etcd_versions import ETCD_VERSIONS, etcd_program
+from real_node import START_S, until
+from warm_cli import run_warm
+
+CAUSE = "were removed or replaced"
+
+pytestmark = pytest.mark.process
+
+
+def remove(host, pattern):
+    subprocess.run(["sh", "-c", f"rm -r {pattern}"], cwd=host.data_dir, check=True)
+
+
+def fetch(address, path):
+    with closing(HTTPConnection(address, timeout=START_S)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, CAUSE in response.read().decode()
+
+
+def run_cli(host, *arguments):
+    command = [sys.executable, "-m", "danube_raft_cli", *arguments, "--data-dir", str(host.data_dir)]
+    return run_warm(command, check=False, timeout=START_S)
+
+
+@pytest.mark.parametrize("pattern", ["./*", pytest.param("member", marks=pytest.mark.nightly)])
+def test_single_node_names_the_cause_and_saves_its_data(tmp_path, pattern):
+    etcdctl, etcdutl = (etcd_program(ETCD_VERSIONS[-1], name) for name in ("etcdctl", "etcdutl"))
+    health_address = f"127.0.0.1:{free_ports(1)[0]}"
+    with Hosts(tmp_path, 1) as (host,):
+        host.start(*DANUBE_RAFT, DANUBE_RAFT_HEALTH_LISTEN=health_address)
+        host.await_serving()
+        host.put("key", "kept")
+        data = host.read_state()[2:]
+        remove(host, pattern)
+        assert "header" not in host.request("kv/put", key=encode("lost"))
+        until(lambda: CAUSE in str(host.request("kv/put", key=encode("lost"))), "the rejection")
+        host.await_log(CAUSE)
+        assert fetch(host.address, "/health") == fetch(host.address, "/readyz") == (503, True)
+        assert fetch(host.address, "/livez") == fetch(host.address, "/health?exclude=NOSPACE") == (200, False)
+        until(lambda: fetch(health_address, "/ready") == (503, True), "/ready to name the cause")
+        until(lambda: any(host.data_dir.glob("run/*")), "the local socket")
+        assert CAUSE in run_cli(host, "doctor").stdout
+        assert run_cli(host, "snapshot", "save", str(tmp_path / "saved.snap")).returncode == 0
+        file = tmp_path / "saved.db"
+        subprocess.run([etcdctl, "--endpoints", host.address, "snapshot", "save", file], check=True, timeout=START_S)
+        host.stop()
+        assert host.process.returncode <= 0
+        if pattern == "member":
+            remove(host, "./*")
+        host.restore(etcdutl, file)
+        host.start(*DANUBE_RAFT)
+        host.await_serving()
+        assert host.read_state()[2:] == data
+
+
+@pytest.mark.nightly
+def test_member_with_healthy_peers_heals(tmp_path):
+    with Hosts(tmp_path, 3) as hosts:
+        hosts.run(*DANUBE_RAFT)
+        victim, other, _ = hosts
+        remove(victim, "member/danube-raft/log")
+        other.put("key", "first")
+        victim.await_log("rejoins its cluster")
+        victim.put("key", "second")
+        for pattern in ("member", "./*"):
+            remove(victim, pattern)
+            victim.await_rejection("was emptied or replaced", 12)
+            victim.start(*DANUBE_RAFT)
+            victim.put("key", pattern)
+        assert victim.read_state()[2:] == other.read_state()[2:]
