@@ -161,6 +161,7 @@ def provide_cluster_keys(
     data_dir: DataDir,
     stop_descriptors: tuple[int, ...],
     member_urls: MemberUrls,
+    optional_node_count: int,
     known_keys: tuple[ClusterKey, ...],
     list_recipients: Callable[[], tuple[str, ...] | None],
     view: NodeView | None = None,
@@ -168,6 +169,7 @@ def provide_cluster_keys(
     """Yield the node's cluster keys, or None if one of `stop_descriptors` became readable first. Raises Fatal.
 
     Without key delivery, they are `known_keys`. With it, the node waits for them and then delivers them to others.
+    A new key does not wait for `optional_node_count` of the seeds.
     """
     if not config.has_key_delivery:
         if not known_keys and has_delivered_keys(Path(config.data_dir)):
@@ -189,7 +191,9 @@ def provide_cluster_keys(
     def show_wait_reason(reason: str) -> None:
         status_view.wait_reason = lambda: reason
 
-    sender = start_key_delivery(config, data_dir, stop_descriptors, list_recipients, show_wait_reason, member_urls)
+    sender = start_key_delivery(
+        config, data_dir, stop_descriptors, list_recipients, show_wait_reason, member_urls, optional_node_count
+    )
     if sender is None:
         yield None
         return
@@ -371,7 +375,7 @@ def _supervise(
         running.enter_context(serve_health(config, view))
         keys = running.enter_context(
             provide_cluster_keys(
-                config, data_dir, stop_descriptors, member_urls, known_keys, lambda: view.key_recipients, view
+                config, data_dir, stop_descriptors, member_urls, 0, known_keys, lambda: view.key_recipients, view
             )
         )
         if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls):

@@ -59,6 +59,7 @@ def try_put(store):
     return True
 
 
+@pytest.mark.nightly
 def test_space_freed_by_deleting_the_log_causes_no_restart(small_disk, tmp_path):
     node = RealNode(small_disk / "data", low_space_bytes=16 * MIB, ballast_bytes=BALLAST_BYTES, space_check_ms=60_000)
     node.log_path = tmp_path / "node.log"

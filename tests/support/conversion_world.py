@@ -103,6 +103,17 @@ class ConversionHost(Host):
         self.etcd_database = report.pack()
         (self.member_dir / DATABASE).write_bytes(self.etcd_database)
 
+    def restore(self, snapshot_hash):
+        self.return_to_etcd()
+        report, start = self.read_report(), EtcdLogPosition(1, 1)
+        members = tuple(member._replace(name="") for member in report.members)
+        self.write_report(
+            MemberDirReport(
+                ETCD_CLUSTER_ID, self.member_id, 1, members, (), 1, 1, 1, start, start, 1, 1, 1, snapshot_hash,
+                compaction_revision=0,
+            )
+        )  # fmt: skip
+
     def start(self):
         assert not self.up
         self.up, self.error, self.directory = True, None, ConvertedDir(self.path)
@@ -203,7 +214,8 @@ class ConversionHost(Host):
             task, _ = self.world.conversions[identity.cluster_id]
             reply = peer.NodeInfo(
                 identity.node_id, identity.cluster_id, self.address, self.config.client_address, (), self.initialised,
-                self.world.find_leader_id(), item.message.nonce, *((task.configuration, 1) if self.initialised else ()),
+                self.world.find_leader_id(identity.cluster_id), item.message.nonce,
+                *((task.configuration, 1) if self.initialised else ()),
             )  # fmt: skip
         else:
             reply = reply_to_prepare_init(identity, self.bootstrap_record, item.header, item.message)
@@ -277,8 +289,9 @@ class ConversionWorld(BootstrapWorld):
     def list_serving_hosts(self):
         return [host for host in self.hosts if host.up and host.node is None and host.identity is not None]
 
-    def find_leader_id(self):
-        node_ids = [host.identity.node_id for host in self.list_serving_hosts() if host.initialised]
+    def find_leader_id(self, cluster_id):
+        hosts = [host for host in self.list_serving_hosts() if host.identity.cluster_id == cluster_id]
+        node_ids = [host.identity.node_id for host in hosts if host.initialised]
         return node_ids[0] if 2 * len(node_ids) > len(self.hosts) else 0
 
     def have_all_joined(self):
@@ -291,10 +304,16 @@ class ConversionWorld(BootstrapWorld):
             assert host.bootstrap_record.initialiser == host.identity.node_id, "1: the cluster was not completed"
             task, revision = self.conversions[cluster_id]
             assert task.node_id == host.identity.node_id, "1: the data is not the initialiser's"
-            assert revision == self.acknowledged_revision, "2, 3: an acknowledged write is lost"
+            members = self.hosts
+            if snapshot_hash := host.read_report().initial_data_sha256:
+                members = [each for each in members if each.read_report().initial_data_sha256 == snapshot_hash]
+                members = [each for each in members if each.is_fenced]
+                assert 2 * len(members) > len(self.hosts), "2, 4: no fenced majority has restored this snapshot"
+            else:
+                assert revision == self.acknowledged_revision, "2, 3: an acknowledged write is lost"
             contents = {other.content for other in self.hosts if other.read_report().is_comparable}
             assert len(contents) <= 1 or not host.read_report().is_comparable, "7: the databases differ"
-            assert all(other.is_fenced for other in self.hosts), "4: a member is not fenced"
+            assert all(other.is_fenced for other in members), "4: a member is not fenced"
             assert len(unpack_configuration(task.configuration).voters) == len(self.hosts), "5: a voter is missing"
             self.cluster_id = cluster_id
         assert cluster_id == self.cluster_id, "1: a second cluster was completed"

@@ -95,7 +95,7 @@ class ThreadedNode:
             with (
                 locked_data_dir(self._config, inheritable=False) as data_dir,
                 provide_cluster_keys(
-                    self._config, data_dir, stop_descriptors, (), cluster_keys, lambda: self._key_recipients
+                    self._config, data_dir, stop_descriptors, (), 0, cluster_keys, lambda: self._key_recipients
                 ) as keys,
             ):
                 if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):

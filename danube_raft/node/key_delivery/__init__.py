@@ -18,7 +18,7 @@ Invariants:
 
 1. A key is sent and accepted only over a `PeerChannel`, which exists only once the other end has passed all checks,
    as a server and as a client: CA, purpose, validity period, names and revocation. `raft_auto_tls` waives this.
-2. The nodes of one address list never hold two different keys (`agreement.py`).
+2. The nodes of one address list never hold two different keys (`agreement.py`, with an exception for restores).
 3. A key is fsynced, with mode 600, before the node uses it or passes it on.
 4. A key is sent to and accepted by only a node that waits for this cluster (`cluster_match.py`).
 """

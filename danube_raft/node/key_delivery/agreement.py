@@ -14,6 +14,10 @@ that has responded, from a node that loses its disk before it responds.
 
 A node that is down, or that has a key, issues no ticket and thereby prevents a new key.
 
+The exception is a restore of etcd's snapshot, which needs only a majority. The lowest address of that majority
+generates the key once the same nodes have issued no ticket for several attempts, in which a holder would deliver its
+key. A partitioned holder then has another key. It cannot bootstrap, and discards that key when it restarts.
+
 A member with several peer URLs may respond at any of them. A URL may lead to another node, as `localhost` does, so
 among such members one ticket never counts for two addresses.
 """
@@ -29,6 +33,7 @@ from danube_raft.wire.credentials import KEY_BYTES, ClusterKey, parse_keys
 from danube_raft.wire.key_delivery import ConfirmNoKey, DeliverKey, DeliveryMessage, KeyWanted, TicketReply
 
 TICKET_BYTES = 16
+ATTEMPTS_BEFORE_SKIPPING_NODES = 8
 
 GenerationAttempt: TypeAlias = Generator[tuple[str, ConfirmNoKey | None], DeliveryMessage | str, str]
 """Yields an address and a request, or None to fetch the greeting. It is resumed with the response, or with the reason
@@ -47,10 +52,14 @@ class KeyAgreement:
         member_urls: MemberUrls = (),
         cluster_id: int = 0,
         seeds: Iterable[str] = (),
+        optional_node_count: int = 0,
     ) -> None:
         self.keys: tuple[ClusterKey, ...] = ()
         self._own_address = own_address
         self._random_bytes = random_bytes
+        self._optional_node_count = optional_node_count
+        self._absent_addresses: set[str] = set()
+        self._unchanged_attempt_count = 0
         self._member_urls = [urls for urls in member_urls if len(urls) > 1]
         addresses = tuple(sorted({*addresses}))
         other_addresses = (address for address in (*addresses, *seeds) if not is_same_address(address, own_address))
@@ -94,7 +103,9 @@ class KeyAgreement:
         obstacles = [f"{', '.join(addresses)}: {obstacle}" for obstacle, addresses in addresses_by_obstacle.items()]
         if not own_greeting.may_generate:
             return "; ".join(["this node joins an existing cluster, which must have added its address", *obstacles])
-        if obstacles:
+        if self._should_skip(set(own_greeting.addresses) - tickets.keys()):
+            lowest_address = min(tickets)
+        elif obstacles:
             return "; ".join(obstacles)
         # The list may contain this node under another name than the advertised one, so the ticket identifies it.
         own_addresses = normalize_addresses(address for address in tickets if tickets[address] == own_greeting.ticket)
@@ -109,6 +120,14 @@ class KeyAgreement:
             # No secret key is known for this admin key. `danube-raft key admin` replaces it if necessary.
             self.keys = (ClusterKey(self._random_bytes(KEY_BYTES), self._random_bytes(KEY_BYTES)),)
         return ""
+
+    def _should_skip(self, absent_addresses: set[str]) -> bool:
+        """Count an attempt in which these nodes have issued no ticket, and return whether to go on without them."""
+        if absent_addresses != self._absent_addresses:
+            self._absent_addresses, self._unchanged_attempt_count = absent_addresses, 0
+        self._unchanged_attempt_count += 1
+        is_minority = 0 < len(absent_addresses) <= self._optional_node_count
+        return is_minority and self._unchanged_attempt_count > ATTEMPTS_BEFORE_SKIPPING_NODES
 
     def _fetch_greeting(
         self, address: str, known_tickets: Collection[bytes]

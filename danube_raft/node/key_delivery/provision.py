@@ -36,6 +36,7 @@ def start_key_delivery(
     list_recipients: Callable[[], tuple[str, ...] | None],
     on_wait: Callable[[str], None],
     member_urls: MemberUrls = (),
+    optional_node_count: int = 0,
 ) -> KeySender | None:
     """Wait for the cluster key, and return its sender; None if one of `stop_descriptors` became readable first.
 
@@ -65,6 +66,7 @@ def start_key_delivery(
         may_generate=may_generate,
         member_urls=member_urls,
         cluster_id=identity.cluster_id,
+        optional_node_count=optional_node_count,
         on_wait=on_wait,
     )
     if not keys:

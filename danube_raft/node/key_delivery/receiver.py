@@ -58,6 +58,7 @@ def await_cluster_keys(
     may_generate: bool = True,
     member_urls: MemberUrls = (),
     cluster_id: int = 0,
+    optional_node_count: int = 0,
     on_wait: Callable[[str], None] = lambda _: None,
 ) -> tuple[ClusterKey, ...]:
     """Return the keys in `directory`, after receiving or generating and then saving them if there are none.
@@ -69,7 +70,14 @@ def await_cluster_keys(
         return keys
     addresses = tuple(addresses) or (config.raft_address,)
     agreement = KeyAgreement(
-        config.raft_address, addresses, may_generate, secrets.token_bytes, member_urls, cluster_id, config.seed_nodes
+        config.raft_address,
+        addresses,
+        may_generate,
+        secrets.token_bytes,
+        member_urls,
+        cluster_id,
+        config.seed_nodes,
+        optional_node_count,
     )
     receiver = _KeyReceiver(config, agreement)
     wait_log = new_limited_log()

@@ -16,8 +16,11 @@ Invariants:
 7. *Compared.* The source converts its database only if no two members' databases differ in what both hold
    (`etcd_file/comparison.py`). Nodes of release 0.4.0 take no part in the comparison.
 
+After `etcdutl snapshot restore`, "every member" and "all members" mean a majority with identical restores.
+
     phase.py          the steps of one node, and the rollback
     handler.py        the protocol between the nodes
+    restores.py       why and how such a majority starts without the other members
     offer.py          what each node adds to its NodeInfo
     hasher.py         the child process that hashes the database
     converter.py      the child process that reads the database and writes the store

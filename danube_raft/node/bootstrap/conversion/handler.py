@@ -4,6 +4,7 @@ It differs from an ordinary bootstrap in how a plan comes about:
 
 - The members are those in the most advanced database. Every member that has ever started must respond. One that
   responds without a directory of etcd becomes a reservation, like an unstarted member, and joins afterwards.
+- A majority of identical restores proceeds without the other members, and ignores what they hold (`restores.py`).
 - The initialiser is the *source*: the first voter whose database is complete. All nodes derive it from the same
   reports, and agree only to its plan.
 - Every node hashes its database and offers the hashes. The source compares them before it creates a plan, so a node
@@ -22,7 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from danube_raft.config import MAX_SEEDS, Config, is_same_address, normalize_address
+from danube_raft.config import MAX_SEEDS, NEVER, Config, is_same_address, normalize_address
 from danube_raft.config.peer_urls import MemberUrls, first_peer_address
 from danube_raft.errors import ConfigInvalid, Corrupt, Fatal
 from danube_raft.etcd_file import comparison
@@ -32,6 +33,7 @@ from danube_raft.etcd_file.member_dir import MemberDirReport
 from danube_raft.etcd_file.membership import StoredMember
 from danube_raft.kv import limits
 from danube_raft.node.boot import pack_bootstrap_configuration
+from danube_raft.node.bootstrap.conversion import restores
 from danube_raft.node.bootstrap.conversion.converter import ConversionTask, Converter
 from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.job import fatal_error
@@ -56,6 +58,8 @@ MAX_EXIT_DELAY_MS = 15_000
 """How long a node that has given up waits for the others to learn why."""
 LOST_MEMBER_ADVICE_DELAY_MS = 60_000
 """Hosts usually start one after another, so a shorter wait does not suggest that a member is lost."""
+RESTORE_GRACE_MS = 3_000
+"""How long a majority of restores waits for the other members, which may report a cluster that still has a leader."""
 GUIDE = "docs/guides/etcd-data.md"
 _RESTART_ETCD = (
     "start etcd on all members, wait until `etcdctl endpoint status --cluster` shows the same index for all, and stop "
@@ -115,6 +119,9 @@ class ConversionBootstrap(Bootstrap):
         """The node whose plan this node accepts, because it has converted a complete database; 0 if there is none."""
         self._exit_at = 0
         self._member_wait_started_at = 0
+        self._restore_grace_ends_at = self._leader_seen_at = NEVER
+        self._stale_leader_ms = 2 * config.election_max_ms
+        """For this long after its quorum has stopped, a node may still report a leader."""
         self._abandon_plan()
 
     def close(self) -> None:
@@ -165,13 +172,26 @@ class ConversionBootstrap(Bootstrap):
         bootstrap_record = self._bootstrap_record
         if bootstrap_record is not None and bootstrap_record.initialiser != self._own_member.node_id:
             return [self._describe_initialiser_wait(bootstrap_record, now)]
-        if running_nodes := self._seeds.running_nodes(now):
+        participants, running_nodes = self._select_participants(now), self._seeds.running_nodes(now)
+        reports = [participant.report for participant in participants]
+        has_restored_majority = restores.is_restored_on_majority(self._report, reports)
+        if has_restored_majority:
+            self._restore_grace_ends_at = min(self._restore_grace_ends_at, now + RESTORE_GRACE_MS)
+            addresses = [participant.member.raft_addr for participant in participants]
+            running_nodes = [info for info in running_nodes if not restores.has_lost_quorum(info, addresses)]
+        if running_nodes:
             self._abandon_plan()
             return self._join_converted_cluster(running_nodes, now)
-        participants = self._list_participants(now)
         for participant in participants:
             if participant.offer.error_message:
                 return self._give_up(fatal_error(participant.offer.error_code, participant.offer.error_message), now)
+        if not has_restored_majority and any(restores.is_restored_on_majority(each, reports) for each in reports):
+            self._abandon_plan()
+            return ["waiting for the other members to start the cluster from the snapshot that they have restored"]
+        needs_all_members = not has_restored_majority or now < self._restore_grace_ends_at
+        return self._advance_conversion(participants, needs_all_members, now)
+
+    def _advance_conversion(self, participants: list[Participant], needs_all_members: bool, now: int) -> list[str]:
         etcd_members = decide_completeness(participant.report for participant in participants).members
         removed_ids = {member_id for participant in participants for member_id in participant.report.removed_ids}
         if self._report.member_id in removed_ids:
@@ -179,7 +199,7 @@ class ConversionBootstrap(Bootstrap):
         participants = [participant for participant in participants if participant.report.member_id not in removed_ids]
         try:
             self._check_members(etcd_members, participants)
-            if wait_reason := self._describe_missing_members(etcd_members, participants, now):
+            if needs_all_members and (wait_reason := self._describe_missing_members(etcd_members, participants, now)):
                 return [wait_reason]
             source = _choose_source(participants)
         except ConfigInvalid as error:
@@ -208,6 +228,13 @@ class ConversionBootstrap(Bootstrap):
                     report = MemberDirReport.unpack(offer.packed_report)
                     participants[info.node_id] = Participant(member, offer, report, info.feature_level)
         return [participants[node_id] for node_id in sorted(participants)]
+
+    def _select_participants(self, now: int) -> list[Participant]:
+        """Only the nodes with this node's restore, as long as they can become a majority. Otherwise all."""
+        participants = self._list_participants(now)
+        restored = [each for each in participants if restores.is_same_restore(self._report, each.report)]
+        other_count = 1 + sum(seed.has_recent_reply(now) for seed in self._seeds.others) - len(restored)
+        return restored if restored and other_count <= restores.count_optional_members(self._report) else participants
 
     def _check_members(self, etcd_members: tuple[StoredMember, ...], participants: list[Participant]) -> None:
         """Raise ConfigInvalid if waiting cannot lead to reports from the members of one cluster."""
@@ -321,6 +348,12 @@ class ConversionBootstrap(Bootstrap):
             if not converter.revision:
                 return [f"converting etcd's data: {converter.progress}"]
             log.info("converted etcd's data at revision %d", converter.revision)
+            if self._report.initial_data_sha256 and len(participants) < len(self._report.members):
+                log.warning(
+                    "starting with the %d of %d members that have restored this snapshot; the others may join later",
+                    len(participants),
+                    len(self._report.members),
+                )
             self._staging_dir.converted_revision = converter.revision
             self._persist_bootstrap_record(bootstrap_record)
         return self._collect_prepare_init_acks(now)
@@ -351,13 +384,18 @@ class ConversionBootstrap(Bootstrap):
         """
         info = max(running_nodes, key=lambda info: (bool(info.leader_id), info.configuration_index))
         if not (info.leader_id and info.configuration_index):
+            self._leader_seen_at = NEVER
             reason = (
                 f"waiting for the cluster that already runs at {info.raft_addr} to have a leader. If the other members "
                 f"were returned to etcd, that node's store is outdated: return it to etcd too (see {GUIDE})"
             )
             return [reason]
-        is_same_cluster = unpack_configuration(info.configuration).etcd_cluster_id == self._report.cluster_id
-        if not is_same_cluster or self._report.initial_data_sha256:
+        configuration, report = unpack_configuration(info.configuration), self._report
+        has_placeholder = configuration.member(restores.derive_placeholder_id(report, report.member_id)) is not None
+        if configuration.etcd_cluster_id != report.cluster_id or (report.initial_data_sha256 and not has_placeholder):
+            self._leader_seen_at = min(self._leader_seen_at, now)
+            if restores.count_optional_members(report) and now < self._leader_seen_at + self._stale_leader_ms:
+                return [f"checking whether the cluster that already runs at {info.raft_addr} still has a quorum"]
             error = ConfigInvalid(
                 f"the directory of {self._own_member.raft_addr} holds a restored snapshot or another cluster's data, "
                 f"but a cluster already runs at {info.raft_addr}. To restore, stop all nodes and restore the snapshot "
@@ -409,6 +447,8 @@ class ConversionBootstrap(Bootstrap):
         names = ", ".join(
             f"{member.name or 'a member'} at {first_peer_address(member.peer_urls)}" for member in missing_members
         )
+        if self._report.initial_data_sha256:
+            return f"waiting for a majority of the members to start with the same restored snapshot; missing: {names}"
         return self._describe_member_wait(
             f"waiting for all members of etcd before converting its data; missing: {names}",
             "If a member is gone permanently, stop the nodes, start etcd on the other members, and run "
@@ -447,7 +487,7 @@ def _list_rows_with_several_urls(report: MemberDirReport, participants: list[Par
 
 
 def expected_members(members: tuple[StoredMember, ...], own_report: MemberDirReport) -> list[StoredMember]:
-    """Return the members that must respond: those that have ever started, or all after a restore, which drops names."""
+    """Return the members to wait for: those that have ever started, or all after a restore, which drops names."""
     return [member for member in members if member.name or own_report.initial_data_sha256]
 
 
@@ -476,8 +516,10 @@ def _choose_source(participants: list[Participant]) -> Participant:
 def _create_task(
     node_id: int, cluster_id: int, report: MemberDirReport, participants: list[Participant]
 ) -> ConversionTask:
-    """Describe the new cluster. A member of etcd without a node becomes a reservation."""
+    """Describe the new cluster. A member of etcd without a node becomes a reservation, or a placeholder."""
     nodes = {participant.report.member_id: participant.member for participant in participants}
+    if report.initial_data_sha256:
+        nodes = {member.member_id: restores.create_placeholder(report, member) for member in report.members} | nodes
     members, rows = [], []
     for member in report.members:
         row = EtcdMember(member.member_id, 0, member.name, member.peer_urls, member.client_urls)

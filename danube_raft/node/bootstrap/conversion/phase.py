@@ -31,6 +31,7 @@ from danube_raft.node.bootstrap.conversion.etcd_detector import EtcdDetector
 from danube_raft.node.bootstrap.conversion.handler import GUIDE, ConversionBootstrap, expected_members, list_member_urls
 from danube_raft.node.bootstrap.conversion.hasher import Hasher
 from danube_raft.node.bootstrap.conversion.offer import Offer
+from danube_raft.node.bootstrap.conversion.restores import count_optional_members
 from danube_raft.node.key_delivery.listeners import is_etcd_running
 from danube_raft.node.memory_budget import apply_limit_setting
 from danube_raft.node.system.host import read_memory_limit
@@ -51,7 +52,7 @@ class StartContext(NamedTuple):
 
     stop_descriptors: tuple[int, ...]
     provide_cluster_keys: Callable[
-        [Config, DataDir, tuple[int, ...], MemberUrls], AbstractContextManager[tuple[ClusterKey, ...] | None]
+        [Config, DataDir, tuple[int, ...], MemberUrls, int], AbstractContextManager[tuple[ClusterKey, ...] | None]
     ]
     show_wait_reason: Callable[[Callable[[], str]], None]
 
@@ -98,9 +99,12 @@ def _join_converted_cluster(
     staging_dir.load_or_create_identity(secrets.randbelow)
     member_urls = list_member_urls(report)
     dial_addresses = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
-    with closing(EtcdDetector(dial_addresses, partial(is_etcd_running, config))) as detector:
+    optional_count = count_optional_members(report)
+    with closing(EtcdDetector(dial_addresses, partial(is_etcd_running, config), optional_count)) as detector:
         context = context._replace(stop_descriptors=(*context.stop_descriptors, detector.descriptor))
-        with context.provide_cluster_keys(config, staging_dir, context.stop_descriptors, member_urls) as keys:
+        with context.provide_cluster_keys(
+            config, staging_dir, context.stop_descriptors, member_urls, optional_count
+        ) as keys:
             if keys is not None and _bootstrap(config, data_dir, report, keys, context):
                 return True
         if detector.etcd_address:
