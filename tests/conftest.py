@@ -43,6 +43,7 @@ PROCESS_TESTS = Path(__file__).parent / "process"
 COLD_START_TESTS = (
     "bench",
     "process/test_fork_server.py",
+    "process/test_full_memory.py",
     "process/test_lifecycle.py",
     "process/test_memory_limit.py",
     "process/test_orphans.py",

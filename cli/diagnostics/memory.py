@@ -12,7 +12,9 @@ from .finding import PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import Survey
 
 MIN_FREE_MEMORY_BYTES = 32 * MIB
-"""Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
+"""Less available memory than this is a problem."""
+STEP_MEMORY_DIVISOR = 3
+"""A snapshot under writes, or a delete of all keys, may need about this fraction of the store's size in memory."""
 CAPACITY_WARNING_RATIO = 0.8
 
 
@@ -70,17 +72,19 @@ def _check_capacity(survey: Survey) -> list[Finding]:
 
 
 def check_memory(survey: Survey) -> list[Finding]:
-    """Check that each node has enough memory for the quota, and for a snapshot, which may copy the whole state."""
+    """Check that each node has enough memory for the quota, and for a snapshot or a large delete."""
     findings, free_bytes_per_node = _check_quota_fits(survey) + _check_capacity(survey), []
     for node in survey.nodes_with_diagnostics:
-        free_bytes, used_bytes = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
+        free_bytes = node.diagnostics["memory_left_bytes"]
         if free_bytes is None:
             continue
         free_bytes_per_node.append(free_bytes)
-        if free_bytes < MIN_FREE_MEMORY_BYTES + used_bytes:
+        store_bytes = _state_memory_bytes(node.status) if "state_bytes" in node.status else 0
+        needed_bytes = MIN_FREE_MEMORY_BYTES + store_bytes // STEP_MEMORY_DIVISOR
+        if free_bytes < needed_bytes:
             text = (
-                f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot may need "
-                f"{format_bytes(used_bytes)}"
+                f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot or a large "
+                f"delete may need {format_bytes(needed_bytes)}"
             )
             findings.append(
                 Finding(

@@ -276,7 +276,7 @@ class _MachineBuilder:
     def _attach_keys_to_leases(self, leases: dict[int, LeaseState]) -> None:
         for key, record in self._machine.history.records.items():
             if record[LEASE]:
-                leases[record[LEASE]].keys[key] = None
+                leases[record[LEASE]].add_key(key)
         for saved_lease in self._supplement.leases:
             lease = leases.get(saved_lease.id)
             if lease is not None and len(lease.keys) == 1:
@@ -319,7 +319,7 @@ class _MachineBuilder:
 
     def _shrink_history_to_memory(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history
-        shrink_history(history, self._max_state_bytes - (machine.state_bytes - history.state_bytes))
+        shrink_history(history, self._max_state_bytes - (machine.memory_bytes - history.state_bytes))
         if history.compaction_revision > compaction_revision:
             self._warnings.append(
                 f"etcd's whole history does not fit in memory, and is kept from revision {history.compaction_revision}"

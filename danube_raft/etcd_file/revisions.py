@@ -126,7 +126,9 @@ class RevisionReader:
             else:
                 records[key] = event
         revision = max(1, compaction_revision + bool(oldest_events))
-        history = History.restore(revision, compaction_revision, records, version_chains, list(oldest_events.values()))
+        history = History.restore(
+            revision, compaction_revision, records, {**version_chains}, list(oldest_events.values())
+        )
         _replay_versions(history, versions, self._max_state_bytes)
         history.revision = max(history.revision, self._last_revision)
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.

@@ -3,7 +3,7 @@
 | topic | files |
 |---|---|
 | the parts of the state, and its quota | `state.py` |
-| keys and their version history | `record.py`, `history.py` |
+| keys and their version history | `record.py`, `history.py`, `chains.py` |
 | transactions | `transaction.py` |
 | leases and TTLs | `leases.py` |
 | locks, and the index of their queues | `locks.py`, `lock_index.py` |

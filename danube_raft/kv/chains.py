@@ -14,12 +14,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
+from itertools import groupby
 from operator import itemgetter
 from typing import TypeAlias, final
 
 from danube_raft.kv.record import Record
 from danube_raft.wire.byte_key import AnyKey
-from danube_raft.wire.records import KEY
+from danube_raft.wire.records import KEY, MOD_REVISION
 
 MIN_DELETION_KEYS = 4
 """For fewer keys, lists are smaller than a `Deletion`."""
@@ -61,6 +62,19 @@ def add_tombstones(table: ChainTable, old_records: list[Record], tombstones: lis
         else:
             assert type(chain) is list
             chain += old_record, tombstone
+
+
+def share_chains(table: ChainTable, tombstones: list[Record]) -> None:
+    """Replace the lists that a `Deletion` can hold. `tombstones` are in revision order, and their keys are not live."""
+    for _, tombstones_of_revision in groupby(tombstones, itemgetter(MOD_REVISION)):
+        chains = [
+            chain
+            for tombstone in sorted(tombstones_of_revision, key=_get_key)
+            if type(chain := table[tombstone[KEY]]) is list and len(chain) == 2 and chain[1] is tombstone
+        ]
+        if len(chains) >= MIN_DELETION_KEYS:
+            deletion = Deletion([chain[0] for chain in chains], [chain[1] for chain in chains])
+            table.update((chain[0][KEY], deletion) for chain in chains)
 
 
 class Chains(Mapping[AnyKey, list[Record]]):

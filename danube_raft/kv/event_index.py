@@ -24,6 +24,7 @@ from typing import NamedTuple
 from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import normalize_key
 from danube_raft.kv.spans import Span
+from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import KEY
 
 EVENTS_PER_RUN = 2_048
@@ -38,8 +39,8 @@ class _SortedRun(NamedTuple):
 
     first_event_number: int
     end_event_number: int
-    keys: list[str]
-    """Sorted keys, normalized with `normalize_key`."""
+    keys: list[AnyKey]
+    """The key objects of the events, sorted."""
     event_offsets: Sequence[int]
     """For each key, the number of its event minus `first_event_number`."""
 
@@ -74,11 +75,9 @@ class EventIndex:
             work_units += len(sorted_run.keys)
         offsets: list[int] = []
         for span_start, span_end in spans:
-            match_start_index = bisect_left(sorted_run.keys, normalize_key(span_start))
+            match_start_index = bisect_left(sorted_run.keys, span_start)
             match_end_index = (
-                len(sorted_run.keys)
-                if span_end is None
-                else bisect_left(sorted_run.keys, normalize_key(span_end), match_start_index)
+                len(sorted_run.keys) if span_end is None else bisect_left(sorted_run.keys, span_end, match_start_index)
             )
             offsets += sorted_run.event_offsets[match_start_index:match_end_index]
         if not offsets:
@@ -100,6 +99,6 @@ class EventIndex:
         return _SortedRun(
             first_event_number,
             first_event_number + len(keys),
-            [keys[offset] for offset in offsets_in_key_order],
+            [events[offset][KEY] for offset in offsets_in_key_order],
             array("H", offsets_in_key_order),
         )

@@ -5,31 +5,34 @@ defined in `wire/records.py`. `scan` and `poll` read the history's event list in
 and use `event_index.py` to skip the events of other keys. They stop where the reader can resume without a gap:
 
 - A watch frame may end inside a revision. A flag in the frame then indicates that the revision continues.
-- A poll returns only whole revisions, regardless of their size.
+- A poll returns only whole revisions. A revision for which the node lacks the memory counts as compacted.
 
 The cursor and credit of each watch belong in `kv/watches.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from danube_raft.errors import Compacted
 from danube_raft.kv.event_index import EventIndex
-from danube_raft.kv.history import History
+from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.record import Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, intersect
 from danube_raft.wire import codec, records
 from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
+from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, VALUE
 
 MAX_SCANNED_EVENTS = 50_000
 """Maximum number of past events that one call visits. The next call resumes after them."""
 MAX_LINEAR_SCAN_EVENTS = 128
 """A reader that lags by at most this many events visits them all, which is cheaper than sorting the newest run."""
+MEMORY_PER_POLL_BYTE = 5
+"""A response exists as events, in the packer's growing buffer, packed, and in the socket."""
 
 WireEvent: TypeAlias = tuple[int, Record, Record | None]
 """(kind, record, previous record or None)"""
@@ -185,13 +188,18 @@ def scan(event_index: EventIndex, selection: Selection, position: int, work_budg
 
 
 def poll(
-    event_index: EventIndex, selection: Selection, after_revision: int, max_bytes: int
+    event_index: EventIndex,
+    selection: Selection,
+    after_revision: int,
+    max_bytes: int,
+    spare_bytes: Callable[[], int] = lambda: MAX_INTEGER,
 ) -> tuple[list[WireEvent], int, bool, int]:
     """Return the events after a revision, in whole revisions.
 
     The result is (events, `after_revision` for the next poll, whether more events are available, events visited).
     A revision is never split, however large it is. If the store has nothing after `after_revision` yet, there are no
-    events, and the next poll uses the same revision. Raises Compacted.
+    events, and the next poll uses the same revision. Raises Compacted, also if the response for one revision would
+    need more memory than `spare_bytes` returns.
     """
     history = event_index.history
     check_events_retained(history, selection.options, after_revision)
@@ -202,14 +210,18 @@ def poll(
         event_index, selection, start_position, MAX_SCANNED_EVENTS, max_bytes
     )
     if is_revision_split:
-        position = _align_to_revision_boundary(history, selection, selected_events, position)
+        position = _align_to_revision_boundary(history, selection, selected_events, position, spare_bytes)
     if position == len(history.events):
         return selected_events, history.revision, False, work_units
     return selected_events, history.events[position][MOD_REVISION] - 1, True, work_units
 
 
 def _align_to_revision_boundary(
-    history: History, selection: Selection, selected_events: list[WireEvent], position: int
+    history: History,
+    selection: Selection,
+    selected_events: list[WireEvent],
+    position: int,
+    spare_bytes: Callable[[], int],
 ) -> int:
     """Make `selected_events`, which was cut at `position`, end on a revision boundary, and return its position.
 
@@ -221,8 +233,19 @@ def _align_to_revision_boundary(
             selected_events.pop()
         return history.event_position(revision)
     end_position = history.event_position(revision + 1)
-    remaining_events = [event for event in history.events[position:end_position] if selection.matches(history, event)]
-    selected_events.extend(selection.to_wire_event(history, event) for event in remaining_events)
+    remaining_bytes = spare_bytes() // MEMORY_PER_POLL_BYTE
+    for event_position in range(position, end_position):
+        if not event_position % PROGRESS_INTERVAL_KEYS:
+            history.report_progress()
+        if selection.matches(history, event := history.events[event_position]):
+            selected_events.append(selection.to_wire_event(history, event))
+            remaining_bytes -= event_bytes(selected_events[-1])
+            if remaining_bytes < 0:
+                raise Compacted(
+                    f"this node lacks the memory to return revision {revision} in one poll: read the keys again, or "
+                    "use a streaming watch",
+                    revision,
+                )
     return end_position
 
 

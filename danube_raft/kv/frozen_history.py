@@ -16,11 +16,6 @@ from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import MOD_REVISION
 
 
-def _read_past_version(chains: dict[AnyKey, list[Record]], compaction_revision: int, key: AnyKey) -> Record | None:
-    chain = chains.get(key)
-    return chain[0] if chain is not None and chain[0][MOD_REVISION] <= compaction_revision else None
-
-
 class FrozenHistory:
     """A `HistoryObserver` of `history`, until `close`."""
 
@@ -30,10 +25,10 @@ class FrozenHistory:
         live_keys, deleted_keys = history.key_indexes
         self.records: Capture[Record] = Capture((live_keys,), history.records.get)
         """The current records."""
-        self.past_versions: Capture[Record] = Capture(
-            (live_keys, deleted_keys), partial(_read_past_version, history.chains, history.compaction_revision)
-        )
-        """The superseded versions at or below the compaction revision."""
+        self._read_past_version = partial(history.find_past_version, history.compaction_revision, history.revision)
+        self.past_versions: Capture[Record] = Capture((live_keys, deleted_keys), self._read_past_version)
+        """The superseded versions at or below the compaction revision. Nothing adds to them, and a compaction drops
+        them."""
         self._dropped_events: list[Record] = []
         """The unread events that a compaction has dropped."""
         self._event_start, self._event_end = 0, len(history.events)
@@ -59,7 +54,9 @@ class FrozenHistory:
 
     def before_keys_change(self, keys: Collection[AnyKey]) -> None:
         self.records.save(keys)
-        self.past_versions.save(keys)
+
+    def before_chains_are_trimmed(self, keys: Collection[AnyKey]) -> None:
+        self.past_versions.save(filter(self._read_past_version, keys))
 
     def before_events_are_dropped(self, event_count: int) -> None:
         self._dropped_events += self._history.events[self._event_start : min(event_count, self._event_end)]

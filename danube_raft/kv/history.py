@@ -21,15 +21,16 @@ Deciding whether a change is allowed belongs in `kv/machine.py`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
-from operator import is_not, itemgetter
+from operator import itemgetter
 from typing import Any, Protocol
 
 from danube_raft.errors import Compacted, FutureRevision
+from danube_raft.kv.chains import Chains, ChainTable, Deletion, add_tombstones, find_chain
 from danube_raft.kv.gc_tuning import GcTrackedDict
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import RECORD_OVERHEAD_BYTES, Record, record_state_bytes, tombstone
+from danube_raft.kv.record import RECORD_OVERHEAD_BYTES, Record, record_state_bytes, tombstone, wide_key_bytes
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.records import KEY, MOD_REVISION, VALUE, VERSION
 
@@ -53,6 +54,14 @@ def total_state_bytes(versions: Collection[Record]) -> int:
     return RECORD_OVERHEAD_BYTES * len(versions) + sum(map(len, map(_get_key, versions))) + sum(map(len, values))
 
 
+def _total_wide_key_bytes(keys: Iterable[AnyKey]) -> int:
+    return sum(wide_key_bytes(key) for key in keys if not key.isascii())
+
+
+def _keys_of_tombstones(events: Iterable[Record]) -> Iterator[AnyKey]:
+    return (event[KEY] for event in events if event[VALUE] is None)
+
+
 def _index_in_version_chain(chain: list[Record], version: Record) -> int:
     return bisect_left(chain, version[MOD_REVISION], key=_get_mod_revision)
 
@@ -61,7 +70,10 @@ class HistoryObserver(Protocol):
     """Sees every change in time to keep what the change removes (`frozen_history.py`)."""
 
     def before_keys_change(self, keys: Collection[AnyKey]) -> None:
-        """The records or the chains of these distinct keys are about to change."""
+        """These distinct keys are about to be written or deleted."""
+
+    def before_chains_are_trimmed(self, keys: Collection[AnyKey]) -> None:
+        """A compaction is about to drop versions of these distinct keys."""
 
     def before_events_are_dropped(self, event_count: int) -> None:
         """A compaction is about to drop this many of the oldest events."""
@@ -75,11 +87,11 @@ class History:
 
     __slots__ = (
         "_cached_oldest_revision_stats",
+        "_chains",
         "_deleted_keys",
         "_live_keys",
         "base_version_count",
         "before_compaction",
-        "chains",
         "compaction_revision",
         "event_bytes",
         "events",
@@ -90,18 +102,21 @@ class History:
         "report_progress",
         "revision",
         "state_bytes",
+        "wide_key_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.revision = 1
         self.compaction_revision = 0
         self.records: dict[AnyKey, Record] = GcTrackedDict()
-        self.chains: dict[AnyKey, list[Record]] = GcTrackedDict()
+        self._chains: ChainTable = GcTrackedDict()
         self.events: list[Record] = []
         self.event_bytes = 0
         """Size of all events, as `record.record_state_bytes` counts it."""
         self.state_bytes = 0
         """Size of all retained versions, as `record.record_state_bytes` counts it. Each version counts once."""
+        self.wide_key_bytes = 0
+        """The sum of `record.wide_key_bytes` over the current records and the tombstones."""
         self.base_version_count = 0
         """Number of retained versions that are not in `events`. Only a compaction changes it."""
         self.reclaimable_bytes = 0
@@ -125,29 +140,35 @@ class History:
         revision: int,
         compaction_revision: int,
         records: dict[AnyKey, Record],
-        chains: dict[AnyKey, list[Record]],
+        chains: ChainTable,
         events: list[Record],
-        gap_revision: int = 0,
+        report_progress: Callable[[], None] = lambda: None,
     ) -> History:
         """Build a history from the contents of a snapshot.
 
         `records` are in key order. If a version is in more than one of the collections, it must be the same object.
-        Gaps that the events reveal are added to `gap_revision`, because snapshots below feature level 4 record no gap.
+        `gap_revision` covers the gaps that the events reveal, because snapshots below feature level 4 record no gap.
         """
         history = cls()
         history.revision = revision
         history.compaction_revision = compaction_revision
         history.records = records
-        history.chains = chains
+        history._chains = chains
         history.events = events
         history.event_bytes = total_state_bytes(events)
-        history.reclaimable_bytes = sum(sum(map(record_state_bytes, chain)) for chain in chains.values())
+        history.base_version_count = len(records) - len(events)
+        for chain_count, chain in enumerate(history.chains.values(), 1):
+            if not chain_count % PROGRESS_INTERVAL_KEYS:
+                report_progress()
+            history.reclaimable_bytes += sum(map(record_state_bytes, chain))
+            history.base_version_count += len(chain)
         history.state_bytes = total_state_bytes(records.values()) + history.reclaimable_bytes
-        history.base_version_count = len(records) + sum(map(len, chains.values())) - len(events)
+        history.wide_key_bytes = _total_wide_key_bytes(records) + _total_wide_key_bytes(_keys_of_tombstones(events))
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
-        history.gap_revision = gap_revision
-        for event in events[history.event_position(gap_revision + 1) :]:
+        for event_count, event in enumerate(events, 1):
+            if not event_count % PROGRESS_INTERVAL_KEYS:
+                report_progress()
             if event[VERSION] != 1 and history.previous_version(event) is None:
                 history.gap_revision = event[MOD_REVISION]
         return history
@@ -160,17 +181,21 @@ class History:
         assert value is not None
         for observer in self.observers:
             observer.before_keys_change((key,))
-        chain = self.chains.get(key)
+        chain = self._chains.get(key)
         if old_record is None:
             if chain is not None:
                 self._deleted_keys.remove(key)
+                if type(chain) is Deletion:
+                    self._chains[key] = chain.build_chain(key)
+            if not key.isascii():
+                self.wide_key_bytes += wide_key_bytes(key)
             self._live_keys.add(key)
         else:
             self.reclaimable_bytes += RECORD_OVERHEAD_BYTES + len(key) + len(old_record[VALUE] or b"")
             if chain is None:
-                self.chains[key] = [old_record]
+                self._chains[key] = [old_record]
             else:
-                chain.append(old_record)
+                chain.append(old_record)  # type: ignore[union-attr]  # the chain of a live key is a list
         self.records[key] = record
         self.events.append(record)
         record_bytes = RECORD_OVERHEAD_BYTES + len(key) + len(value)
@@ -188,22 +213,17 @@ class History:
                 self.report_progress()
             old_records += self._write_tombstones(keys[chunk_start : chunk_start + PROGRESS_INTERVAL_KEYS], revision)
         self._live_keys.remove_sorted(keys)
-        self._deleted_keys.add_sorted(keys)
+        self._deleted_keys.add_sorted(list(map(_get_key, old_records)))
         self.revision = revision
         return old_records
 
     def _write_tombstones(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
-        """Replace these keys with tombstones. There may be many, so the work is mostly done in built-in loops."""
+        """Replace these keys with tombstones. These share the key objects of the records that they replace."""
         for observer in self.observers:
             observer.before_keys_change(keys)
         old_records = list(map(self.records.pop, keys))
-        tombstones = [tombstone(key, revision) for key in keys]
-        versions = [[old_record, new_version] for old_record, new_version in zip(old_records, tombstones, strict=True)]
-        chains = list(map(self.chains.setdefault, keys, versions))
-        if any(map(is_not, chains, versions)):
-            for chain, new_version in zip(chains, versions, strict=True):
-                if chain is not new_version:
-                    chain += new_version
+        tombstones = [tombstone(old_record[KEY], revision) for old_record in old_records]
+        add_tombstones(self._chains, old_records, tombstones)
         self.events += tombstones
         tombstone_bytes = RECORD_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
         self.event_bytes += tombstone_bytes
@@ -214,7 +234,7 @@ class History:
     def release_memory(self) -> None:
         """Free all versions. The history is unusable afterwards."""
         assert not self.observers, "a frozen state would lose its versions"
-        for container in (self.events, self.chains, self.records, self._live_keys, self._deleted_keys):
+        for container in (self.events, self._chains, self.records, self._live_keys, self._deleted_keys):
             container.clear()
 
     # ---------------------------------------------------------------- compaction
@@ -282,11 +302,12 @@ class History:
             observer.before_events_are_dropped(drop_count)
         del self.events[:drop_count]
         self.compaction_revision = revision
-        self._deleted_keys.remove_sorted(sorted(purged_keys))
+        purged_keys.sort()
+        self._deleted_keys.remove_sorted(purged_keys)
 
     def shrink_hash_tables(self) -> None:
         """Reallocate the hash tables at their current size, because a dict does not shrink when keys are removed."""
-        tables: tuple[dict[AnyKey, Any], ...] = (self.records, self.chains)
+        tables: tuple[dict[AnyKey, Any], ...] = (self.records, self._chains)
         for table in tables:
             items = dict(table)
             table.clear()
@@ -297,17 +318,22 @@ class History:
 
         This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
         """
-        chains = self.chains
+        chains = self._chains
         self.event_bytes -= total_state_bytes(dropped_events)
+        if self.wide_key_bytes:
+            self.wide_key_bytes -= _total_wide_key_bytes(_keys_of_tombstones(dropped_events))
         freed_versions: list[Record] = []
         # Each key is trimmed once, regardless of how many events it has.
         version_by_key = dict(zip(map(_get_key, dropped_events), dropped_events, strict=True))
         for observer in self.observers:
-            observer.before_keys_change(version_by_key.keys() & chains.keys())
+            observer.before_chains_are_trimmed(version_by_key.keys() & chains.keys())
         for key, version in version_by_key.items():
             chain = chains.get(key)
             if chain is None:
                 continue
+            if type(chain) is Deletion:
+                # A copy is enough, because a compaction drops either both of its versions or neither.
+                chain = chain.build_chain(key)
             drop_count = (
                 len(chain)
                 if version[VALUE] is None and version is chain[-1]
@@ -317,7 +343,8 @@ class History:
                 freed_versions += chain[:drop_count]
                 del chain[:drop_count]
             else:
-                freed_versions += chains.pop(key)
+                freed_versions += chain
+                del chains[key]
                 if key not in self.records:
                     purged_keys.append(key)
         freed_bytes = total_state_bytes(freed_versions)
@@ -344,6 +371,11 @@ class History:
         )
 
     # ---------------------------------------------------------------- reading
+
+    @property
+    def chains(self) -> Chains:
+        """The superseded versions by key."""
+        return Chains(self._chains)
 
     @property
     def key_indexes(self) -> tuple[KeyIndex, KeyIndex]:
@@ -408,6 +440,14 @@ class History:
         version = self._version_before(event[KEY], event[MOD_REVISION])
         return None if version is None or version[VALUE] is None else version
 
+    def find_past_version(self, compaction_revision: int, revision: int, key: AnyKey) -> Record | None:
+        """Return the retained version at or below `compaction_revision`, if it was superseded by `revision`."""
+        chain = find_chain(self._chains, key) if key in self._chains else None
+        if chain is None or chain[0][MOD_REVISION] > compaction_revision:
+            return None
+        successor = chain[1] if len(chain) > 1 else self.records[key]
+        return chain[0] if successor[MOD_REVISION] <= revision else None
+
     def is_latest_event_of_key(self, event: Record) -> bool:
         """Whether a retained event is the latest change of its key."""
         if event[VALUE] is None:
@@ -416,11 +456,11 @@ class History:
 
     def may_have_deleted_key_since(self, key: AnyKey, revision: int) -> bool:
         """Whether the absent `key` was deleted after `revision`. Also true if that revision is compacted."""
-        chain = self.chains.get(key)
+        chain = find_chain(self._chains, key)
         return revision < self.compaction_revision or (chain is not None and chain[-1][MOD_REVISION] > revision)
 
     def _version_before(self, key: AnyKey, revision: int) -> Record | None:
-        chain = self.chains.get(key)
+        chain = find_chain(self._chains, key)
         if chain is None:
             return None
         position = bisect_left(chain, revision, key=_get_mod_revision)

@@ -34,9 +34,12 @@ from danube_raft.wire.limits import MAX_INTEGER
 LeaseRow: TypeAlias = tuple[int, int, int, bool, str, int, tuple[AnyKey, ...]]
 """An immutable copy of a lease: (id, ttl_ms, deadline_ms, private, owner, generation, keys)."""
 
+_MAX_TABLE_BYTES_PER_KEY = 160
+"""A dict does not shrink when keys are removed, so the keys of a lease are copied once their table is this sparse."""
+
 
 class LeaseState:
-    """One lease. `keys` is an ordered set: the values of the dict have no meaning."""
+    """One lease."""
 
     __slots__ = (
         "deadline_ms",
@@ -66,19 +69,42 @@ class LeaseState:
         self.private = private
         self.owner = owner
         """The user who granted the lease. Empty for an admin."""
-        self.keys: dict[AnyKey, None] = {}
+        self.keys: dict[AnyKey, None] | tuple[AnyKey, ...] = ()
+        """An ordered set. Most leases have at most one key, for which a tuple takes a quarter of a dict's memory."""
         self.heap_deadline_ms = deadline_ms
         self.verified_write_permissions: object = None
         """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
+
+    def add_key(self, key: AnyKey) -> None:
+        """Add a key that the lease does not have."""
+        if isinstance(self.keys, dict):
+            self.keys[key] = None
+        else:
+            self.keys = dict.fromkeys((*self.keys, key)) if self.keys else (key,)
+
+    def remove_key(self, key: AnyKey) -> None:
+        """Remove a key that the lease has."""
+        keys = self.keys
+        if isinstance(keys, tuple):
+            assert keys == (key,)
+            self.keys = ()
+            return
+        del keys[key]
+        if len(keys) == 1:
+            self.keys = tuple(keys)
+        elif keys.__sizeof__() > _MAX_TABLE_BYTES_PER_KEY * len(keys):
+            self.keys = dict.fromkeys(iter(keys))
 
 
 class Leases:
     """All leases, with an index of their deadlines."""
 
-    __slots__ = ("_by_id", "_by_owner", "_captures", "_deadline_heap", "next_id")
+    __slots__ = ("_by_id", "_by_owner", "_captures", "_deadline_heap", "key_count", "next_id")
 
     def __init__(self) -> None:
         self.next_id = 1
+        self.key_count = 0
+        """The number of keys that are attached to a lease."""
         self._by_id: Any = SortedDict()
         self._by_owner: dict[str, Any] = {}
         """Each user's leases by ID, so that listing them never scans the leases of other users."""
@@ -94,6 +120,7 @@ class Leases:
         lease_table._by_id = SortedDict((lease.id, lease) for lease in leases)
         for lease in leases:
             lease_table._index_by_owner(lease)
+            lease_table.key_count += len(lease.keys)
         lease_table._deadline_heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]
         heapify(lease_table._deadline_heap)
         return lease_table
@@ -123,7 +150,8 @@ class Leases:
     def _read_row(self, lease_id: int) -> LeaseRow | None:
         if (lease := self._by_id.get(lease_id)) is None:
             return None
-        return lease_id, lease.ttl_ms, lease.deadline_ms, lease.private, lease.owner, lease.generation, (*lease.keys,)
+        keys = tuple(lease.keys)
+        return lease_id, lease.ttl_ms, lease.deadline_ms, lease.private, lease.owner, lease.generation, keys
 
     def _save_for_captures(self, lease_id: int) -> None:
         for capture in self._captures:
@@ -168,7 +196,8 @@ class Leases:
         if lease_id:
             self.detach(lease_id, key)
         lease = self._create(ttl_ms, now_ms, private=True)
-        lease.keys[key] = None
+        lease.add_key(key)
+        self.key_count += 1
         return lease.id
 
     def renew(self, lease: LeaseState, ttl_ms: int, now_ms: int) -> None:
@@ -187,13 +216,15 @@ class Leases:
                 self.detach(old_lease_id, key)
             if new_lease_id:
                 self._save_for_captures(new_lease_id)
-                self._by_id[new_lease_id].keys[key] = None
+                self._by_id[new_lease_id].add_key(key)
+                self.key_count += 1
 
     def detach(self, lease_id: int, key: AnyKey) -> None:
         """Detach `key` from a lease. A private lease is removed."""
         self._save_for_captures(lease_id)
         lease = self._by_id[lease_id]
-        del lease.keys[key]
+        lease.remove_key(key)
+        self.key_count -= 1
         if lease.private:
             del self._by_id[lease_id]
 
@@ -201,6 +232,7 @@ class Leases:
         """Remove a lease whose keys have been deleted."""
         self._save_for_captures(lease.id)
         del self._by_id[lease.id]
+        self.key_count -= len(lease.keys)
         if lease.owner:
             del self._by_owner[lease.owner][lease.id]
             if not self._by_owner[lease.owner]:

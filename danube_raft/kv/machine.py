@@ -196,10 +196,10 @@ class Machine(ReplicatedState):
         if lease:
             self._lease_access().check_can_attach_keys(lease)
         old_record = history.records.get(key)
-        if lease or (old_record is not None and old_record[LEASE]):
-            self.leases.move_key_between_leases(key, 0 if old_record is None else old_record[LEASE], lease)
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
         record = next_version(old_record, key, op.value, history.revision + 1, lease, self.wall_ms)
+        if lease or (old_record is not None and old_record[LEASE]):
+            self.leases.move_key_between_leases(record[KEY], 0 if old_record is None else old_record[LEASE], lease)
         history.put(old_record, record)
         return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], old_record if op.prev else None))
 
@@ -215,7 +215,7 @@ class Machine(ReplicatedState):
                 old_record[MOD_REVISION], old_record[VERSION], old_record if op.prev else None, renewed=True
             )
         self._check_space()
-        lease_id = self.leases.set_key_ttl(key, 0 if old_record is None else old_record[LEASE], ttl_ms, self.cluster_ms)
+        lease_id = self._set_key_ttl(key, old_record, ttl_ms)
         revision, version = self._write_record(key, old_record, value, lease_id)
         return key_ops.PutWithTtlResult(revision, version, old_record if op.prev else None, renewed=False)
 
@@ -246,7 +246,7 @@ class Machine(ReplicatedState):
         self._check_space()
         lease_id = 0 if old_record is None else old_record[LEASE]
         if ttl_ms is not None:
-            lease_id = self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
+            lease_id = self._set_key_ttl(key, old_record, ttl_ms)
         elif lease_id:
             self.leases.detach(lease_id, key)
             lease_id = 0
@@ -524,6 +524,11 @@ class Machine(ReplicatedState):
         """Change the quota, also for the remaining commands of the current entry."""
         self.stored_quota_bytes = quota_bytes
         self._is_store_full = self.is_full
+
+    def _set_key_ttl(self, key: AnyKey, old_record: Record | None, ttl_ms: int) -> int:
+        """Return the ID of the key's private lease, which shares the key object with the records."""
+        key, lease_id = (key, 0) if old_record is None else (old_record[KEY], old_record[LEASE])
+        return self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
 
     def _write_record(self, key: AnyKey, old_record: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""

@@ -22,6 +22,9 @@ Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 
 RECORD_OVERHEAD_BYTES = 320
 """Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""
+DELETE_RESERVE_BYTES_PER_KEY = 192
+"""Memory that a delete allocates: a tombstone, and its entries in the events, the chains and the key index."""
+_WIDE_KEY_OVERHEAD_BYTES = 48
 
 WIRE_OVERHEAD_BYTES = 48
 """Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
@@ -47,6 +50,17 @@ def record_state_bytes(record: Record) -> int:
     """How much `record` adds to the size of the state. A key that is a string counts in characters, not in bytes."""
     value = record[VALUE]
     return RECORD_OVERHEAD_BYTES + len(record[KEY]) + (0 if value is None else len(value))
+
+
+def wide_key_bytes(key: AnyKey) -> int:
+    """Upper bound of the memory that a key other than ASCII uses beyond its length.
+
+    Python stores every character of a string at the width of the widest, and keeps the UTF-8 once it has been packed.
+    """
+    if not isinstance(key, str):
+        return _WIDE_KEY_OVERHEAD_BYTES
+    character_bytes = 2 if len(key.encode("utf-16-le")) == 2 * len(key) else 4
+    return _WIDE_KEY_OVERHEAD_BYTES + (character_bytes - 1) * len(key) + key_size(key)
 
 
 def wire_bytes(record: WireRecord) -> int:

@@ -1,26 +1,29 @@
 """Restores the state machine from the bytes of a snapshot.
 
 `storage/snapshot_file.py` verifies the bytes. It yields a frame only after its checksum has matched, and finishes only
-after the SHA-256 of the whole file has matched. This module therefore reads everything first, then builds the state
-without validating individual fields. It checks the item count of each section and the sizes of the state, to confirm
-that writer and reader agree.
+after the SHA-256 of the whole file has matched. This module builds the state while it reads, so that only one decoded
+block is in memory beside the state, and returns it only after the last byte. It validates no individual fields. It
+checks the item count of each section and the sizes of the state, to confirm that writer and reader agree.
 
-Building a state with millions of keys takes as long as reading it, so this module reports its progress.
+Building a state with millions of keys takes seconds, so this module reports its progress.
 
 The restored machine equals the encoded machine in both content and behavior. The current record of a key and the event
-that wrote it are the same object again, and all versions of a key share one string.
+that wrote it are the same object again, and all versions of a key share one string. The records of a block share
+equal integers, as the records of an entry do.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, count, islice, starmap
+from itertools import chain, islice, starmap
+from operator import itemgetter
 from typing import Any
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv.accounts import Account, Accounts, Permission
 from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.chains import ChainTable, find_chain, share_chains
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
@@ -29,10 +32,22 @@ from danube_raft.kv.record import Record, tombstone
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
+    ACCOUNTS_SECTION,
+    ALARMS_SECTION,
+    CLUSTER_SECTION,
+    CURRENT_RECORDS_SECTION,
+    EVENTS_SECTION,
     FORMAT,
+    LAST_BATCH_IDS_SECTION,
+    LEASE_KEYS_SECTION,
+    LEASES_SECTION,
     MAX_BLOCK_ITEMS,
     MAX_ITEM_BYTES,
+    PAST_VERSIONS_SECTION,
+    RESULTS_SECTION,
+    ROLES_SECTION,
     SECTION_NAMES,
+    SESSIONS_SECTION,
     ClusterSection,
     SnapshotHeader,
     cluster_section_field_count,
@@ -55,10 +70,14 @@ def restore(chunks: Iterable[bytes], report_progress: Callable[[int], None] = la
 
     Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `gc_paused`.
     """
-    decoded_objects = deque(decoded_object for decoded_object, _ in decode_objects(chunks))
+    unread_chunks = iter(chunks)
     try:
-        return _restore_machine(decoded_objects, report_progress)
-    except (ValueError, TypeError, LookupError) as error:
+        return _restore_machine(_Sections(unread_chunks, report_progress))
+    except (ValueError, TypeError, LookupError, NewerFormat) as error:
+        # A checksum mismatch at the end of the file would be the real cause.
+        deque(unread_chunks, maxlen=0)
+        if isinstance(error, NewerFormat):
+            raise
         raise Corrupt(
             f"the snapshot matches its checksums, but this version cannot read the state in it: {error}"
         ) from error
@@ -94,66 +113,63 @@ def _raise_unsupported_format(format_version: int) -> None:
     raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
 
 
-def _restore_machine(decoded_objects: deque[Any], report_progress: Callable[[int], None]) -> Machine:
-    """Build the state, and release each block once it is used."""
-    header = SnapshotHeader(*decoded_objects.popleft())
-    check_feature_level(header.feature_level)
-    block_count = len(decoded_objects)
-    sections: list[deque[_Block]] = [deque() for _ in SECTION_NAMES]
-    while decoded_objects:
-        section, block = decoded_objects.popleft()
-        sections[section].append(block)
-    zeros_for_absent_sections = (0,) * (len(SECTION_NAMES) - section_count(header.feature_level))
-    for name, section_blocks, expected_count in zip(
-        SECTION_NAMES, sections, (*header.counts, *zeros_for_absent_sections), strict=True
-    ):
-        item_count = sum(map(len, section_blocks))
+class _Sections:
+    """Decodes blocks on demand. Each section must be read to its end, in the order of the snapshot."""
+
+    def __init__(self, chunks: Iterable[bytes], report_progress: Callable[[int], None]) -> None:
+        self._objects = map(itemgetter(0), decode_objects(chunks))
+        self.header = header = SnapshotHeader(*next(self._objects, ()))
+        check_feature_level(header.feature_level)
+        expect(len(header.counts) == section_count(header.feature_level), f"it has {len(header.counts)} sections")
+        self._report_percent = report_progress
+        self._read_item_count = 0
+        self._decode_next_block()
+
+    def _decode_next_block(self) -> None:
+        self._next_section, self._next_block = next(self._objects, (len(SECTION_NAMES), None))
+
+    def report_progress(self) -> None:
+        self._report_percent(100 * self._read_item_count // max(1, sum(self.header.counts)))
+
+    def read_blocks(self, section: int) -> Iterator[_Block]:
+        item_count, expected_count = 0, self.header.counts[section]
+        while self._next_section == section:
+            self.report_progress()
+            yield self._next_block
+            item_count += len(self._next_block)
+            self._read_item_count += len(self._next_block)
+            self._decode_next_block()
+        name = SECTION_NAMES[section]
         expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
-    block_counter = count()
 
-    def with_progress(section_blocks: deque[_Block]) -> Iterator[_Block]:
-        while section_blocks:
-            report_progress(100 * next(block_counter) // block_count)
-            yield section_blocks.popleft()
+    def read_items(self, section: int) -> Iterator[Any]:
+        return chain.from_iterable(self.read_blocks(section))
 
-    (
-        current_records,
-        past_versions,
-        events,
-        leases,
-        lease_keys,
-        last_batch_ids,
-        sessions,
-        results,
-        alarms,
-        accounts,
-        roles,
-        cluster_section_items,
-    ) = (chain.from_iterable(with_progress(section_blocks)) for section_blocks in sections)
-    records = {record[KEY]: record for record in map(_restore_record, current_records)}
-    machine = Machine()
+    def check_end(self) -> None:
+        """Raise unless all chunks were read, which includes the verification of the file."""
+        is_at_end = self._next_block is None and not any(True for _ in self._objects)
+        expect(is_at_end, f"a block of section {self._next_section} is out of order")
+
+
+def _restore_machine(sections: _Sections) -> Machine:
+    header, machine = sections.header, Machine()
     machine.applied_index, machine.applied_term = header.applied_index, header.applied_term
     machine.cluster_ms = header.cluster_ms
     machine.configuration = header.configuration
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
-    cluster_section = (
-        _parse_cluster_section(list(cluster_section_items), header.feature_level)
-        if header.feature_level >= features.CLUSTER_SECTION
-        else None
-    )
-    gap_revision = 0 if cluster_section is None else cluster_section.oldest_revision
-    machine.history = _restore_history(header, records, past_versions, events, gap_revision)
+    history = machine.history = _restore_history(sections)
     machine.reserved = reserved_keys_for_level(header.feature_level)
-    machine.users = Users.from_history(machine.history, machine.reserved.user_prefix)
-    if cluster_section is not None:
-        _restore_cluster_section(machine, accounts, roles, cluster_section)
-    machine.leases = _restore_leases(header.next_lease_id, leases, lease_keys, records)
-    machine.sessions = _restore_sessions(sessions, results)
-    machine.alarms = Alarms(alarms)
+    machine.users = Users.from_history(history, machine.reserved.user_prefix)
+    machine.leases = _restore_leases(sections, history.records)
     machine.origins = {
-        node: (boot_epoch, batch_sequence_number) for node, boot_epoch, batch_sequence_number in last_batch_ids
+        node: (boot_epoch, batch_sequence_number)
+        for node, boot_epoch, batch_sequence_number in sections.read_items(LAST_BATCH_IDS_SECTION)
     }
+    machine.sessions = _restore_sessions(sections)
+    if header.feature_level >= features.CLUSTER_SECTION:
+        _restore_cluster_sections(machine, sections)
+    sections.check_end()
     restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
     expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
     expect(restored_sizes == expected_sizes, f"the sizes of the state are {restored_sizes}, not {expected_sizes}")
@@ -166,10 +182,12 @@ def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSecti
     return ClusterSection(*items)
 
 
-def _restore_cluster_section(
-    machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection
-) -> None:
-    """Restore the accounts, the roles and the items of the cluster section."""
+def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
+    """Restore the alarms, the accounts, the roles and the items of the cluster section."""
+    machine.alarms = Alarms(sections.read_items(ALARMS_SECTION))
+    accounts, roles = list(sections.read_items(ACCOUNTS_SECTION)), list(sections.read_items(ROLES_SECTION))
+    cluster_section = _parse_cluster_section(list(sections.read_items(CLUSTER_SECTION)), machine.feature_level)
+    machine.history.gap_revision = max(machine.history.gap_revision, cluster_section.oldest_revision)
     machine.etcd_urls = dict(cluster_section.etcd_urls)
     machine.wall_ms = cluster_section.wall_ms
     machine.unconfirmed_members = set(cluster_section.unconfirmed_members)
@@ -179,52 +197,72 @@ def _restore_cluster_section(
     machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
 
 
-def _restore_record(fields: Any) -> Record:
-    """Convert a decoded record to its in-memory form. A key that is not valid UTF-8 is decoded as plain bytes."""
-    key, *other_fields = fields
-    return fields if type(key) is str else (key_from_msgpack_value(key), *other_fields)
+def _restore_record(key: AnyKey, fields: Any, integers: dict[int, int]) -> Record:
+    """Convert a decoded record to its in-memory form. `integers` holds the objects that records share."""
+    _, value, create_revision, mod_revision, version, lease, created_at_ms = fields
+    return (
+        key,
+        value,
+        integers.setdefault(create_revision, create_revision),
+        integers.setdefault(mod_revision, mod_revision),
+        version,
+        lease and integers.setdefault(lease, lease),
+        integers.setdefault(created_at_ms, created_at_ms),
+    )
 
 
-def _restore_history(
-    header: SnapshotHeader,
-    records: dict[AnyKey, Record],
-    past_versions: Iterable[Record],
-    event_items: Iterable[Any],
-    gap_revision: int,
-) -> History:
-    deleted_keys: dict[AnyKey, AnyKey] = {}
-
-    def intern_key(key: Any) -> AnyKey:
-        """The object that all versions of this key share."""
-        decoded_key = key_from_msgpack_value(key)
-        record = records.get(decoded_key)
-        return deleted_keys.setdefault(decoded_key, decoded_key) if record is None else record[KEY]
-
-    chains: dict[AnyKey, list[Record]] = {}
-    for version in past_versions:
-        key = intern_key(version[KEY])
-        chains[key] = [(key, *version[VALUE:])]
+def _restore_history(sections: _Sections) -> History:
+    records: dict[AnyKey, Record] = {}
+    chains: ChainTable = {}
     events: list[Record] = []
-    for item in event_items:
-        if type(item) is not tuple:
-            events.append(records[item])
-            continue
-        key = intern_key(item[KEY])
-        event = tombstone(key, item[1]) if len(item) == 2 else (key, *item[VALUE:])
-        events.append(event)
-        chains.setdefault(key, []).append(event)
-    return History.restore(header.revision, header.compaction_revision, records, chains, events, gap_revision)
+    integers: dict[int, int] = {}
+    for block in sections.read_blocks(CURRENT_RECORDS_SECTION):
+        integers.clear()
+        for fields in block:
+            key = key_from_msgpack_value(fields[KEY])
+            records[key] = _restore_record(key, fields, integers)
+
+    def add_to_chain(item: Any) -> Record:
+        key = key_from_msgpack_value(item[KEY])
+        versions = find_chain(chains, key)
+        if other_version := versions[0] if versions else records.get(key):
+            key = other_version[KEY]
+        if len(item) == 2:
+            version = tombstone(key, integers.setdefault(item[1], item[1]))
+        else:
+            version = _restore_record(key, item, integers)
+        if versions:
+            versions.append(version)
+        chains[key] = versions or [version]
+        return version
+
+    for block in sections.read_blocks(PAST_VERSIONS_SECTION):
+        integers.clear()
+        for item in block:
+            add_to_chain(item)
+    for block in sections.read_blocks(EVENTS_SECTION):
+        integers.clear()
+        new_events = [add_to_chain(item) if type(item) is tuple else records[item] for item in block]
+        share_chains(chains, [event for event in new_events if event[VALUE] is None and event[KEY] not in records])
+        events += new_events
+    revision, compaction_revision = sections.header.revision, sections.header.compaction_revision
+    return History.restore(revision, compaction_revision, records, chains, events, sections.report_progress)
 
 
-def _restore_leases(
-    next_id: int, lease_items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]
-) -> Leases:
-    leases = []
-    for *fields, key_count in lease_items:
+def _restore_leases(sections: _Sections, records: dict[AnyKey, Record]) -> Leases:
+    leases, key_counts = [], []
+    owners: dict[str, str] = {}
+    for *fields, key_count in sections.read_items(LEASES_SECTION):
         lease = LeaseState(*fields)
-        lease.keys = {records[key][KEY]: None for key in islice(keys, key_count)}
+        lease.owner = owners.setdefault(lease.owner, lease.owner)
         leases.append(lease)
-    return Leases.restore(next_id, leases)
+        key_counts.append(key_count)
+    keys = sections.read_items(LEASE_KEYS_SECTION)
+    for lease, key_count in zip(leases, key_counts, strict=True):
+        for key in islice(keys, key_count):
+            lease.add_key(records[key][KEY])
+    expect(not list(keys), "a key belongs to no lease")
+    return Leases.restore(sections.header.next_lease_id, leases)
 
 
 def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster_section: ClusterSection) -> Accounts:
@@ -237,8 +275,9 @@ def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster
     return accounts
 
 
-def _restore_sessions(session_items: Iterable[Any], results: Iterator[Any]) -> Sessions:
-    return Sessions.restore(
+def _restore_sessions(sections: _Sections) -> Sessions:
+    session_items, results = list(sections.read_items(SESSIONS_SECTION)), sections.read_items(RESULTS_SECTION)
+    sessions = Sessions.restore(
         (
             client_id,
             last_used_ms,
@@ -247,3 +286,5 @@ def _restore_sessions(session_items: Iterable[Any], results: Iterator[Any]) -> S
         )
         for client_id, last_used_ms, low_water_serial, result_count in session_items
     )
+    expect(not list(results), "a result belongs to no session")
+    return sessions

@@ -211,7 +211,7 @@ class FrozenState(Iterator[bytes]):
         history, slice_items = self._history, self._slice_items
         # The events come first, because they look up the records.
         events = (
-            [_encode_event(event, history.records) for event in events] for events in history.event_slices(slice_items)
+            [_collect_event(event, history.records) for event in events] for events in history.event_slices(slice_items)
         )
         yield from self._collect(EVENTS_SECTION, events)
         yield from self._collect(CURRENT_RECORDS_SECTION, history.records.slices(slice_items))
@@ -276,6 +276,8 @@ class FrozenState(Iterator[bytes]):
         block: list[bytes] = []
         while slices:
             items = slices.popleft()
+            if section == EVENTS_SECTION:
+                items = list(map(_shorten_tombstone, items))
             for packed_item in map(pack, items):
                 if block and (size + len(packed_item) > MAX_BLOCK_BYTES or len(block) == MAX_BLOCK_ITEMS):
                     yield _pack_block(section, block)
@@ -341,10 +343,13 @@ def section_count(feature_level: int) -> int:
     return ALARMS_SECTION if feature_level < features.CLUSTER_SECTION else len(SECTION_NAMES)
 
 
-def _encode_event(event: Record, records: Capture[Record]) -> AnyKey | tuple[AnyKey, int] | Record:
-    if event[VALUE] is None:
-        return event[KEY], event[MOD_REVISION]
-    return event[KEY] if records.get(event[KEY]) is event else event
+def _collect_event(event: Record, records: Capture[Record]) -> AnyKey | Record:
+    """Return an object that exists already, because the items of all events are held at once."""
+    return event[KEY] if event[VALUE] is not None and records.get(event[KEY]) is event else event
+
+
+def _shorten_tombstone(item: AnyKey | Record) -> AnyKey | tuple[AnyKey, int] | Record:
+    return (item[KEY], item[MOD_REVISION]) if isinstance(item, tuple) and item[VALUE] is None else item
 
 
 def _pack_block(section: int, block: list[bytes]) -> bytes:

@@ -16,12 +16,21 @@ from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
-from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
+from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY, RECORD_OVERHEAD_BYTES
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.users import Users
 from danube_raft.wire import features
 from danube_raft.wire.entry import unpack_configuration
+
+# What `memory_bytes` adds to `state_bytes`. `tests/kv/test_peak_memory.py` compares the sum with real allocations.
+_EXTRA_BYTES_PER_LEASE = 192
+"""The entry in the deadline heap, and the row that a snapshot collects."""
+_BYTES_PER_LEASED_KEY = 96
+"""The lease ID in the record, and the key's entry in the lease."""
+_BYTES_PER_SESSION = 512
+_EXTRA_RESULT_DIVISOR = 4
+"""A snapshot copies the table of cached results."""
 
 
 @lru_cache(maxsize=1)
@@ -80,9 +89,30 @@ class ReplicatedState:
 
     @property
     def state_bytes(self) -> int:
-        """An estimate of the state's size in memory, which the memory capacity limits (`node/memory_budget.py`)."""
+        """The size of the versions, cached results and leases. The quota limits it below level 5."""
         lease_bytes = limits.LEASE_OVERHEAD_BYTES * len(self.leases)
         return self.history.state_bytes + self.sessions.cached_bytes + lease_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """The store's *size in memory*, which the memory capacity limits (`node/memory_budget.py`).
+
+        It includes a reserve for deleting every key. Apply never depends on it, so any release may change it.
+        """
+        return (
+            self.state_bytes
+            + self.delete_reserve_bytes
+            + self.history.wide_key_bytes
+            + _EXTRA_BYTES_PER_LEASE * len(self.leases)
+            + _BYTES_PER_LEASED_KEY * self.leases.key_count
+            + _BYTES_PER_SESSION * len(self.sessions)
+            + self.sessions.cached_bytes // _EXTRA_RESULT_DIVISOR
+        )
+
+    @property
+    def delete_reserve_bytes(self) -> int:
+        """The part of `memory_bytes` that is not allocated until the keys are deleted."""
+        return DELETE_RESERVE_BYTES_PER_KEY * len(self.history.records)
 
     @property
     def quota_used_bytes(self) -> int:

@@ -51,6 +51,11 @@ from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION
 
 MAX_EVENTS_PER_FANOUT = 10_000
 """Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
+MAX_PENDING_EVENTS = 22_000
+"""Maximum pending events of a group: more than a frame of the default size holds. Its watches read the rest from the
+history, so a large revision is never copied for each group."""
+_MAX_FRAME_BYTES = 16 << 20
+"""The highest value of the setting `watch_frame_max_bytes`."""
 MIN_WORK_UNITS_PER_CURSOR = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
 LARGE_EVENT_BYTES = 4 << 20
@@ -129,6 +134,10 @@ class Watches:
     def detach(self) -> None:
         """Take what the watches need from the history, which may then be released. `attach` must follow."""
         self._distribute_events()
+        for group in self._pending_groups:
+            # The first event that does not fit serves as the cursor. Later ones would only keep old values in memory.
+            event_count, _ = count_events_fitting_frame(group.pending_events, _MAX_FRAME_BYTES)
+            del group.pending_events[event_count + 1 :]
         self.index = EventIndex(self._history)
 
     def attach(self, history: History) -> None:
@@ -319,7 +328,8 @@ class Watches:
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 history.report_progress()
             for group in find_groups_for_key(event[KEY]):
-                if group.synced_watches and group.selection.passes_filters(history, event):
+                has_room = group.synced_watches and len(group.pending_events) < MAX_PENDING_EVENTS
+                if has_room and group.selection.passes_filters(history, event):
                     group.pending_events.append(group.selection.to_wire_event(history, event))
                     pending_groups[group] = None
 
@@ -329,6 +339,9 @@ class Watches:
         if not group.synced_watches:
             return
         event_count, has_more = count_events_fitting_frame(events, max_bytes)
+        if event_count == MAX_PENDING_EVENTS:
+            # Later events may be missing, so the last one serves as the cursor.
+            event_count, has_more = event_count - 1, event_revision(events[-1]) == event_revision(events[-2])
         receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
             receivers = self._send_frame(receivers, events[:event_count], has_more, output)

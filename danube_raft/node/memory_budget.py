@@ -2,15 +2,20 @@
 
     memory limit ≥ 1.4 x store + 200 MiB
 
-A node holds its store once. Its size here is the estimate `ReplicatedState.state_bytes`. The quota counts less, several
-times less for small keys, so it does not protect the memory. The factor covers the difference between real memory and
-the estimate, and the versions that a background job pins, up to a quarter of the largest store. A job that pins more
-lowers the capacity until it has released them. The rest is for the processes, their buffers and the requests in flight.
+Invariant: a store that satisfies the rule can be loaded, saved, installed, watched, deleted or expired in one revision,
+and compacted, within the limit. A node cannot reject these steps, and would repeat them after a crash.
+
+A node holds its store once. Its size here is the estimate `ReplicatedState.memory_bytes`, which includes a reserve for
+deleting every key. The quota counts less, several times less for small keys, so it does not protect the memory. The
+factor covers the difference between real memory and the estimate, and the versions that a background job pins, up to a
+quarter of the largest store. A job that pins more lowers the capacity until it has released them. The rest is for the
+processes, their buffers and the requests in flight. A response that grows with the store has no reserve, and fails if
+the free memory cannot hold it.
 
 The largest store that a node can hold is its *memory capacity*. It is derived from the limit and not from the memory in
 use, because Python keeps much of the memory of deleted keys and reuses it. A delete therefore always makes room, and
 a node has the same capacity after a restart. Only when the free memory is nearly gone, because other processes share
-the limit or clients use much of it, does the capacity fall below the rule.
+the limit, clients use much of it or the heap is fragmented, does the capacity fall below the rule.
 """
 
 from __future__ import annotations
@@ -71,13 +76,19 @@ def memory_per_quota_byte(quota_used_bytes: int, store_bytes: int) -> float:
     return store_bytes / quota_used_bytes if quota_used_bytes and store_bytes >= MIN_SAMPLE_BYTES else 1
 
 
-def memory_capacity_bytes(limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0) -> int:
-    """Return the positive memory capacity of a node whose store has `store_bytes`, and whose jobs pin further bytes."""
+def memory_capacity_bytes(
+    limit: MemoryLimit, store_bytes: int, pinned_bytes: int = 0, delete_reserve_bytes: int = 0
+) -> int:
+    """Return the positive memory capacity of a node whose store has `store_bytes`, and whose jobs pin further bytes.
+
+    `delete_reserve_bytes` is the part of the store's size that is not allocated yet, and must stay free.
+    """
     capacity_bytes = largest_store_bytes(limit.limit_bytes)
     capacity_bytes = max(1, capacity_bytes - max(0, pinned_bytes - capacity_bytes // PINNED_DIVISOR))
     if limit.free_bytes is None:
         return capacity_bytes
-    return max(1, min(capacity_bytes, store_bytes + limit.free_bytes - _store_reserve_bytes(limit)))
+    growth_bytes = limit.free_bytes - delete_reserve_bytes - _store_reserve_bytes(limit)
+    return max(1, min(capacity_bytes, store_bytes + growth_bytes))
 
 
 def _store_reserve_bytes(limit: MemoryLimit) -> int:
@@ -85,15 +96,15 @@ def _store_reserve_bytes(limit: MemoryLimit) -> int:
 
 
 def required_free_bytes(limit: MemoryLimit) -> int:
-    """Return what a response or a snapshot in memory must leave free, so that the node does not reject writes."""
+    """Return what a response or a snapshot in memory must leave free, besides the store's delete reserve."""
     return 2 * _store_reserve_bytes(limit)
 
 
-def spare_memory_bytes(limit: MemoryLimit, store_bytes: int) -> int:
+def spare_memory_bytes(limit: MemoryLimit, store_bytes: int, delete_reserve_bytes: int = 0) -> int:
     """Return the memory that a node can use beside its store and its reserve."""
     free_bytes = limit.limit_bytes - store_bytes
     if limit.free_bytes is not None:
-        free_bytes = min(free_bytes, limit.free_bytes)
+        free_bytes = min(free_bytes, limit.free_bytes - delete_reserve_bytes)
     return max(0, free_bytes - required_free_bytes(limit))
 
 

@@ -154,7 +154,7 @@ def summarize(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:
         "members": [member.raft_addr for member in read_configuration(machine).members],
         "cluster_ms": machine.cluster_ms,
         "state_bytes": machine.quota_used_bytes,
-        "state_memory_bytes": machine.state_bytes,
+        "state_memory_bytes": machine.memory_bytes,
         "quota_bytes": machine.quota_bytes,
         "size_bytes": meta.size,
         "sha256": meta.sha256.hex(),

@@ -458,7 +458,7 @@ class HostDiagnostics(TypedDict, total=False):
     memory_bytes: int
     """Resident memory of the kv-server process, in bytes."""
     memory_left_bytes: int | None
-    """Bytes that the kv-server can still allocate under host and cgroup limits; None if that is unknown."""
+    """Bytes that the kv-server can still allocate under all memory limits; None if that is unknown."""
     descriptors: int
     """Number of file descriptors that the kv-server has open."""
     descriptors_max: int

@@ -18,6 +18,7 @@ from danube_raft.errors import FutureRevision
 from danube_raft.grpc.call import GrpcCall, Status
 from danube_raft.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
+from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.etcd import front, gateway, kv, messages, response_memory, turns
 from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.node.etcd.records import translate_error
@@ -435,9 +436,10 @@ def test_response_above_the_budget_needs_free_memory(port, monkeypatch):
 
     port.long_lane.budget_bytes = LIST_BYTES // 4
     port.long_lane.has_memory_for = response_memory.ResponseMemory(port.link).has_memory_for
-    set_free_bytes(2 * MAX_RESERVE_BYTES)
+    reserve_bytes = 2 * MAX_RESERVE_BYTES + DELETE_RESERVE_BYTES_PER_KEY * KEY_COUNT
+    set_free_bytes(reserve_bytes)
     assert len((port.call("Range", **ALL_KEYS)).response.kvs) == KEY_COUNT
-    set_free_bytes(2 * MAX_RESERVE_BYTES - 1)
+    set_free_bytes(reserve_bytes - 1)
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 5)
     for call in (partial(port.call, "Range"), partial(port.call, "DeleteRange", prev_kv=True)):
         status, text = (call(**ALL_KEYS)).status

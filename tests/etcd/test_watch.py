@@ -6,8 +6,11 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
+from danube_raft.node.etcd import response_memory
 from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
-from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
+from danube_raft.node.etcd.watches import encoding, large_revision, progress, range_watch, starts, stream
+from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
+from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.client import REPLY_RESULT
 from tests.etcd.test_client_isolation import error_reply, set_window
 from tests.etcd.test_port import FakeLink, FakeNodeCall, call_with_watches, record, reply
@@ -230,6 +233,17 @@ async def test_watches_share_only_equal_events_of_an_incomplete_revision():
     for on_frame in call.link.watch_callbacks:
         on_frame(events_frame(6, key="b"))
     assert [response.events[0].kv.value for response in call.take_responses()] == values
+
+
+@pytest.mark.parametrize(("spare_bytes", "expected"), [(1 << 20, [(4, 0)]), (1_000, [(0, 7)])])
+async def test_large_revision_is_sent_whole_or_reported_as_compacted(monkeypatch, spare_bytes, expected):
+    limit = MemoryLimit(1 << 40, "cgroup", 2 * MAX_RESERVE_BYTES + spare_bytes)
+    monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
+    monkeypatch.setattr(large_revision, "MAX_UNCHECKED_BYTES", 0)
+    call = call_with_watches()
+    call.link.watch_callbacks[0](events_frame(5, 6, 6, 6, has_more=True, value=bytes(1_000)))
+    call.link.watch_callbacks[0](events_frame(6))
+    assert [(len(each.events), each.compact_revision) for each in call.take_responses()] == [(1, 0), *expected]
 
 
 async def test_number_of_concurrent_watch_creations_is_limited(monkeypatch):

@@ -182,7 +182,7 @@ def test_lease_keys_expire_in_one_revision_in_key_order(store):
         lease = machine.leases.get(1)
         assert lease is not None
         lease.private = False
-        lease.keys["/a"] = None
+        machine.leases.move_key_between_leases("/a", 0, 1)
     store.watch("w", "")
     store.now += 100
     assert store.execute("expire", _expired_leases(store)) == (1,)

@@ -8,6 +8,7 @@ import os
 import random
 import subprocess
 import sys
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -60,7 +61,7 @@ def test_repeatedly_restored_machine_equals_original(seed):
             other = restore([data])
             assert state_digest(other) == state_digest(machine)
             assert dump(other) == dump(machine)
-            assert other.state_bytes == machine.state_bytes
+            assert (other.state_bytes, other.memory_bytes) == (machine.state_bytes, machine.memory_bytes)
     assert encode_snapshot(other) == encode_snapshot(machine)
 
 
@@ -90,7 +91,7 @@ def test_snapshot_is_independent_of_dict_order():
     machine, other = populated_machine(), populated_machine()
     other.origins = dict(reversed(other.origins.items()))
     other.history.records = dict(reversed(other.history.records.items()))
-    other.history.chains = dict(reversed(other.history.chains.items()))
+    other.history._chains = dict(reversed(list(other.history.chains.items())))
     for *_, results in other.sessions.export():
         for serial in sorted(results, reverse=True):
             results[serial] = results.pop(serial)
@@ -111,7 +112,8 @@ def test_restore_reports_progress_per_block(monkeypatch):
         events.append("read")
 
     restore(read(), events.append)
-    assert events == ["read", *(100 * block_index // len(blocks) for block_index in range(len(blocks)))]
+    *read_counts, item_count = accumulate((len(items) for _, items in blocks), initial=0)
+    assert events == [*(100 * read_count // item_count for read_count in read_counts), "read"]
 
 
 def test_snapshot_preserves_session_order():

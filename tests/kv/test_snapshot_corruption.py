@@ -10,7 +10,7 @@ import pytest
 from kv_snapshots import encode_snapshot, populated_machine
 
 from danube_raft.errors import Corrupt, NewerFormat
-from danube_raft.kv import restorer, snapshot
+from danube_raft.kv import snapshot
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec
@@ -86,11 +86,16 @@ def test_random_corruption_raises_only_corrupt_or_newer_format(full_snapshot):
             restore([full_snapshot[:1], body])
 
 
-def test_restore_builds_no_state_before_file_checksum_is_verified(full_snapshot, monkeypatch):
+@pytest.mark.parametrize("change", [("cluster_ms", 1), ("counts", ()), ("feature_level", 1_000)])
+def test_restore_has_no_outcome_before_file_checksum_is_verified(full_snapshot, change):
     def read():
-        yield full_snapshot
+        yield with_header_field(full_snapshot, *change)
         raise Corrupt("the file does not match its SHA-256")
 
-    monkeypatch.setattr(restorer, "_restore_machine", None)
     with pytest.raises(Corrupt, match="does not match its SHA-256"):
         restore(read())
+
+
+def test_block_after_the_last_section_is_rejected(full_snapshot):
+    with pytest.raises(Corrupt, match="section 0 is out of order"):
+        restore([full_snapshot, codec.pack((0, ()))])

@@ -6,7 +6,7 @@ from kv_driver import CREDIT, Driver, request
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv import events as kv_events
 from danube_raft.kv import watches as kv_watches
-from danube_raft.kv.events import EventOptions, Selection
+from danube_raft.kv.events import EventOptions, Selection, poll
 from danube_raft.kv.history import History
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
@@ -376,6 +376,30 @@ def test_poll_returns_whole_revisions_and_resume_point(store):
     assert store.poll("/k", 7) == ([], 7, False)
     assert store.poll("/k", 99) == ([], 99, False)
     assert store.poll("/k", 5, EventOptions(), 1)[0] == store.poll("/k", 5)[0]
+
+
+def test_poll_reports_a_revision_beyond_the_spare_memory_as_compacted(store):
+    store.execute("txn", (), [("put", f"/{number}", bytes(1_000)) for number in range(10)])
+    arguments = store.watches.index, Selection(""), 1, 2_000
+    assert len(poll(*arguments, lambda: 100_000)[0]) == 10
+    with pytest.raises(Compacted, match="lacks the memory") as error:
+        poll(*arguments, lambda: 10_000)
+    assert error.value.details == 2
+
+
+@pytest.mark.parametrize("max_pending_events", range(2, 8))
+def test_events_beyond_the_pending_limit_come_from_the_history(store, monkeypatch, max_pending_events):
+    monkeypatch.setattr("danube_raft.kv.watches.MAX_PENDING_EVENTS", max_pending_events)
+    store.watch("w", "")
+    for keys in ("abc", "def"):
+        store.execute("txn", (), [("put", key, b"") for key in keys])
+    received_keys = ""
+    while frames := store.watches.collect(1 << 20).frames:
+        for _, frame in frames:
+            _, frame_events, _, has_more = codec.unpack_stream(frame)
+            received_keys += "".join(record[0] for _, record, _ in frame_events)
+            assert has_more == (received_keys[-1] not in "cf")
+    assert received_keys == "abcdef"
 
 
 def test_poll_below_compaction_raises_compacted(store):

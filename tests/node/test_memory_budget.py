@@ -38,6 +38,11 @@ def test_versions_that_a_job_pins_lower_the_capacity_beyond_their_allowance(pinn
     assert budget.memory_capacity_bytes(MemoryLimit(2_048 * MIB, "cgroup"), 0, pinned_mib * MIB) == capacity_mib * MIB
 
 
+def test_store_does_not_grow_into_the_free_memory_that_its_delete_needs():
+    limit = MemoryLimit(2_048 * MIB, "cgroup", 100 * MIB)
+    assert budget.memory_capacity_bytes(limit, 100 * MIB, delete_reserve_bytes=30 * MIB) == 106 * MIB
+
+
 def test_small_limit_reduces_buffers_and_history():
     assert budget.fit_settings_to_memory(Config(), MemoryLimit(2_048 * MIB, "cgroup")) == Config()
     config = budget.fit_settings_to_memory(Config(log_cache_bytes=MIB), MemoryLimit(416 * MIB, "cgroup"))

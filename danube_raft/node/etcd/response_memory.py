@@ -1,28 +1,26 @@
 """Decides whether the node has the memory for a response that exceeds the budget of its lane (`turns.py`).
 
-A response must leave `required_free_bytes` under every limit. The operating system reports what is free under a cgroup
-and in RAM. A resource limit is compared with the size of this process, and the setting `memory_limit_bytes` with the
-store.
+A response must leave `required_free_bytes` under every limit. The operating system reports what is free under its own
+limits. The setting `memory_limit_bytes` is compared with the store. The memory for a delete of all keys stays free too,
+because a delete with `prev_kv` runs while its response is held.
 
 Slow clients may hold only *spare* memory, which the sizing rule does not need for the current store.
 """
 
 from __future__ import annotations
 
-from typing import Final
 
 from danube_raft.grpc.port import GrpcPort
+from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, parse_status
 from danube_raft.node.etcd.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
 from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes, required_memory_bytes
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
-from danube_raft.node.system.memory import read_process_memory_bytes, read_resource_limits
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 
-_USAGE_COUNTERS: Final = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
 
 SPARE_SHARE_DIVISOR = 3
 """The two lanes and the snapshot exports each get this fraction of the spare memory."""
@@ -35,7 +33,7 @@ class ResponseMemory:
 
     def __init__(self, link: NodeLink) -> None:
         self._link = link
-        self._store_bytes = 0
+        self._store_bytes = self._delete_reserve_bytes = 0
 
     def configure_port(self, port: GrpcPort) -> None:
         """Fit the buffers of a port to the memory limit."""
@@ -50,26 +48,24 @@ class ResponseMemory:
                 lane.measure_spare_bytes = self.measure_spare_bytes
             self._link.lanes[LONG_LANE].has_memory_for = self.has_memory_for
 
-    def has_memory_for(self, held_bytes: int) -> bool:
-        """Whether a response that holds this many bytes may grow by another page."""
-        if self._has_free_memory(held_bytes):
+    def has_memory_for(self, held_bytes: int, planned_bytes: int = 0) -> bool:
+        """Whether a response that holds `held_bytes` may grow by another page, and later by `planned_bytes`."""
+        # The reply arrives before the next page.
+        self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
+        if self._has_free_memory(held_bytes, planned_bytes):
             return True
         # The heap may still hold the memory of earlier responses.
         trim_heap()
-        return self._has_free_memory(held_bytes)
+        return self._has_free_memory(held_bytes, planned_bytes)
 
-    def _has_free_memory(self, held_bytes: int) -> bool:
+    def _has_free_memory(self, held_bytes: int, planned_bytes: int) -> bool:
         limit = apply_limit_setting(self._link.config, read_memory_limit())
         if limit is None:
             return True
-        free_amounts = [] if limit.free_bytes is None else [limit.free_bytes]
-        for limit_bytes, source, _ in read_resource_limits():
-            free_amounts.append(limit_bytes - read_process_memory_bytes(_USAGE_COUNTERS[source]))
+        free_amounts = [] if limit.free_bytes is None else [limit.free_bytes - self._delete_reserve_bytes]
         if self._link.config.memory_limit_bytes:
-            # The reply arrives before the next page.
-            self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
             free_amounts.append(limit.limit_bytes - IDLE_BYTES - self._store_bytes - held_bytes)
-        return all(free_bytes >= required_free_bytes(limit) for free_bytes in free_amounts)
+        return all(free_bytes - planned_bytes >= required_free_bytes(limit) for free_bytes in free_amounts)
 
     def measure_spare_bytes(self, held_bytes: int) -> int:
         """Return how much memory the slow clients of a lane may hold, if they hold `held_bytes` now."""
@@ -79,9 +75,12 @@ class ResponseMemory:
             return 0
         spare_bytes = limit.limit_bytes - required_memory_bytes(self._store_bytes)
         if limit.free_bytes is not None:
-            spare_bytes = min(spare_bytes, limit.free_bytes + held_bytes - required_free_bytes(limit))
+            free_bytes = limit.free_bytes - self._delete_reserve_bytes
+            spare_bytes = min(spare_bytes, free_bytes + held_bytes - required_free_bytes(limit))
         return spare_bytes // SPARE_SHARE_DIVISOR
 
     def _on_status(self, reply: WireReply) -> None:
         if not reply[REPLY_STATUS]:
-            self._store_bytes = parse_status(reply)["state_memory_bytes"]
+            status = parse_status(reply)
+            self._store_bytes = status["state_memory_bytes"]
+            self._delete_reserve_bytes = DELETE_RESERVE_BYTES_PER_KEY * status["keys"]

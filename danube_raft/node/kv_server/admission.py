@@ -71,7 +71,14 @@ from danube_raft.wire.local import (
     TransferLeadershipReply,
 )
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, ReadTxnOp, TxnOp, count_branch_items, longest_list_length
+from danube_raft.wire.transactions import (
+    MIN_LARGE_TXN_BYTES,
+    TXN,
+    ReadTxnOp,
+    TxnOp,
+    count_branch_items,
+    longest_list_length,
+)
 
 UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
@@ -85,6 +92,10 @@ _OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
 _TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
 BYTES_PER_TXN_ITEM = 128
 """A condition or step takes as much memory on its way as this many bytes of a value."""
+STORE_BYTES_PER_TXN_STEP = 512
+"""What a step may add to the store's size in memory, besides its key and value."""
+MAX_TXN_EXPANSION = 64
+"""No transaction adds more than this multiple of its own size, because a put has more than eight bytes."""
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -95,6 +106,12 @@ def _weigh_write(request: ClientRequest) -> int:
     if not isinstance(op, TxnOp):
         return request.size
     return request.size + BYTES_PER_TXN_ITEM * (len(op.compare) + count_branch_items(op.then + op.else_))
+
+
+def _estimate_expansion(request: ClientRequest) -> int:
+    """How many times larger a transaction may be in the store than on the wire."""
+    txn = request.parse(TxnOp)
+    return 1 + STORE_BYTES_PER_TXN_STEP * max(map(count_branch_items, (txn.then, txn.else_))) // request.size
 
 
 class Admission(Service):
@@ -206,6 +223,9 @@ class Admission(Service):
         Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
         pending_write_bytes = self._batches.waiting_bytes
+        # `waiting_max_commands` bounds the keys of other pending writes, but not the keys of transactions.
+        if request.fields[OP] == TXN and pending_write_bytes * MAX_TXN_EXPANSION > self._memory.write_window_bytes:
+            pending_write_bytes *= _estimate_expansion(request)
         write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
         fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
         if (fits_window and not self._space_status.low) or OPERATIONS[request.fields[OP]].kind != WRITE:

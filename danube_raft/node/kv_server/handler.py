@@ -137,7 +137,7 @@ class KvServer(Handler):
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
         )
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
-        self.watches = WatchService(replica, read_queue, self.access)
+        self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes)
         self.writes = WriteService(replica, self.access, read_queue)
         self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)
@@ -447,7 +447,7 @@ class KvServer(Handler):
             "history_events": len(machine.history.events),
             "compaction_revision": machine.history.compaction_revision,
             "state_bytes": machine.quota_used_bytes,
-            "state_memory_bytes": machine.state_bytes,
+            "state_memory_bytes": machine.memory_bytes,
             "feature_level": machine.feature_level,
             "quota_bytes": machine.quota_bytes,
             "configured_quota_bytes": replica.config.quota_bytes,

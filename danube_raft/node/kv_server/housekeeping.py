@@ -164,7 +164,7 @@ class Housekeeping(Service):
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""
         machine, capacity_bytes = self._replica.machine, self._memory.capacity_bytes
-        history, excess_bytes = machine.history, machine.state_bytes - capacity_bytes
+        history, excess_bytes = machine.history, machine.memory_bytes - capacity_bytes
         margin_bytes = capacity_bytes // MEMORY_MARGIN_DIVISOR
         if excess_bytes < -margin_bytes:
             self._next_memory_check_at = NEVER
@@ -183,7 +183,7 @@ class Housekeeping(Service):
             log.warning(
                 "compacting the history regardless of its retention, because the store uses %d MiB of the %d MiB that "
                 "fit in memory: delete keys, or give the nodes more memory",
-                machine.state_bytes // MIB, capacity_bytes // MIB,
+                machine.memory_bytes // MIB, capacity_bytes // MIB,
             )  # fmt: skip
         # Each step drops at most the older half of the events.
         return history.next_compaction_step(history.events[len(history.events) // 2][MOD_REVISION])

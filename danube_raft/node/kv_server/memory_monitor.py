@@ -96,11 +96,11 @@ class MemoryMonitor(Service):
     def _reported_capacity_bytes(self) -> int:
         """The capacity as the quota would count it, because alerts compare it with the reported size of the store."""
         machine = self._replica.machine
-        return max(1, int(self.capacity_bytes / memory_per_quota_byte(machine.quota_used_bytes, machine.state_bytes)))
+        return max(1, int(self.capacity_bytes / memory_per_quota_byte(machine.quota_used_bytes, machine.memory_bytes)))
 
     def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
-        if self._replica.machine.state_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
+        if self._replica.machine.memory_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
             raise NoSpace(describe_low_memory(self._limiting_node_id, self._reported_capacity_bytes))
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
             raise NoSpace(
@@ -113,7 +113,10 @@ class MemoryMonitor(Service):
     def spare_bytes(self) -> int:
         """The memory that the node can use for a while beside its store."""
         limit = apply_limit_setting(self._replica.config, self._read_limit())
-        return UNLIMITED_BYTES if limit is None else spare_memory_bytes(limit, self._replica.machine.state_bytes)
+        if limit is None:
+            return UNLIMITED_BYTES
+        machine = self._replica.machine
+        return spare_memory_bytes(limit, machine.memory_bytes, machine.delete_reserve_bytes)
 
     def _on_space_status(self, status: SpaceStatus, now: int) -> None:  # noqa: ARG002
         self._space_status = status
@@ -135,7 +138,7 @@ class MemoryMonitor(Service):
         if self.capacity_bytes == UNLIMITED_BYTES:
             self.write_window_bytes, self._is_full = UNLIMITED_BYTES, False
             return
-        remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.state_bytes)
+        remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.memory_bytes)
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
         self._is_full = not remaining_bytes
@@ -151,9 +154,12 @@ class MemoryMonitor(Service):
         limit = self._limit = apply_limit_setting(self._replica.config, self._read_limit())
         if limit is None:
             return
-        state_bytes = self._replica.machine.state_bytes
-        self._own_capacity_bytes = memory_capacity_bytes(limit, state_bytes, self._jobs.pinned_bytes)
-        is_free_memory_exhausted = self._own_capacity_bytes <= state_bytes < largest_store_bytes(limit.limit_bytes)
+        machine = self._replica.machine
+        store_bytes = machine.memory_bytes
+        self._own_capacity_bytes = memory_capacity_bytes(
+            limit, store_bytes, self._jobs.pinned_bytes, machine.delete_reserve_bytes
+        )
+        is_free_memory_exhausted = self._own_capacity_bytes <= store_bytes < largest_store_bytes(limit.limit_bytes)
         if is_free_memory_exhausted and now >= self._next_trim_at:
             self._next_trim_at = now + MEASURE_INTERVAL_MS
             trim_heap()
@@ -161,7 +167,7 @@ class MemoryMonitor(Service):
     def _report_to_consensus(self) -> None:
         """Report a new capacity, or that the store has crossed the cluster's capacity."""
         report = MemoryCapacity(
-            0 if self._limit is None else self._own_capacity_bytes, self._replica.machine.state_bytes
+            0 if self._limit is None else self._own_capacity_bytes, self._replica.machine.memory_bytes
         )
         is_full, was_full = (each.state_bytes >= self.capacity_bytes for each in (report, self._last_report))
         if report.capacity_bytes != self._last_report.capacity_bytes or is_full != was_full:
@@ -172,7 +178,7 @@ class MemoryMonitor(Service):
         if self._limit is not None:
             machine = self._replica.machine
             finding, remedy = describe_oversized_quota(
-                machine.quota_bytes, machine.state_bytes, self._limit.limit_bytes, self._limit.source
+                machine.quota_bytes, machine.memory_bytes, self._limit.limit_bytes, self._limit.source
             ) or (None, None)
             if finding is not None and finding != self._logged_quota_finding:
                 log.warning("%s; %s", finding, remedy)

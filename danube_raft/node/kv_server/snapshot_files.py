@@ -21,12 +21,11 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from danube_raft.config import MIB
 from danube_raft.errors import Corrupt, DiskFailed, Fatal, NewerFormat, StateLost
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import read_header, restore
@@ -185,21 +184,14 @@ class SnapshotFiles:
             self.store.delete_before(self._retained_snapshots[0])
 
     def _read(self, meta: SnapshotMeta) -> Machine:
-        machine = restore(self._read_with_progress(meta), self._report_restore_progress)
+        machine = restore(self.store.read(meta), self._report_restore_progress)
         self._report_restore_progress(100)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(f"the index or term of the state in snapshot {meta.name} does not match its file name")
         return machine
 
     def _report_restore_progress(self, percent: int) -> None:
-        self._report_load_status(f"building the state from the snapshot: {percent} %")
-
-    def _read_with_progress(self, meta: SnapshotMeta) -> Iterator[bytes]:
-        size = 0
-        for frame in self.store.read(meta):
-            self._report_load_status(f"reading the snapshot: {size // MIB} of {meta.size // MIB} MiB")
-            size += len(frame)
-            yield frame
+        self._report_load_status(f"reading the snapshot: {percent} %")
 
     @staticmethod
     def _log_rejected_snapshots(snapshots: list[SnapshotMeta]) -> None:

@@ -22,7 +22,7 @@ missed events from the history.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
@@ -104,7 +104,7 @@ class _OpenWatch:
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(self, replica: Replica, read_queue: ReadQueue, access: Access) -> None:
+    def __init__(self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int]) -> None:
         self.operations = {
             **route(WatchOp, self._open_watch),
             **route(WatchKeyOp, self._open_watch),
@@ -118,6 +118,7 @@ class WatchService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._access = access
+        self._spare_bytes = spare_bytes
         self._config = replica.config
         self._replies = replica.replies
         self._watches = Watches(replica.machine.history)
@@ -298,7 +299,7 @@ class WatchService(Service):
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
         events, after_revision, has_more, read_budget_cost = poll(
-            self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes
+            self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
         )
         self._read_queue.spend_budget(read_budget_cost, sum(map(event_bytes, events)))
         if events or has_more or now >= request.deadline:

@@ -22,6 +22,8 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 RESOURCE_LIMITS = {"RLIMIT_DATA": resource.RLIMIT_DATA, "RLIMIT_AS": resource.RLIMIT_AS}
+_USAGE_COUNTERS = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
+"""The size of a process that each resource limit applies to."""
 _CGROUP_V1_UNLIMITED_BYTES = 1 << 60
 """Without a limit, cgroup v1 reports a number near 2^63 that depends on the page size."""
 _RECLAIMABLE_COUNTERS = ("inactive_file", "active_file", "slab_reclaimable")
@@ -133,7 +135,10 @@ class SystemMemory:
         limits = []
         # Another process may have exited, or belong to another user.
         with suppress(OSError):
-            limits = read_resource_limits(self._pid)
+            limits = [
+                MemoryLimit(size, source, size - read_process_memory_bytes(_USAGE_COUNTERS[source], self._pid))
+                for size, source, _ in read_resource_limits(self._pid)
+            ]
         host_kib = read_counters(self._proc_dir / "meminfo")
         if "MemTotal" in host_kib:
             available_kib = host_kib.get("MemAvailable", host_kib["MemTotal"])

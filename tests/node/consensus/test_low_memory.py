@@ -79,8 +79,18 @@ def test_small_keys_fill_the_memory_at_the_reported_capacity():
         status = cluster.call(leader, "txn", (), puts, ())[0]
     report = leader.kv_status()
     assert status == NoSpace.code
+    assert report["state_memory_bytes"] == leader.machine.memory_bytes
     assert CAPACITY_BYTES <= report["state_memory_bytes"] < MAX_STORE_BYTES
     assert report["memory_capacity_bytes"] <= report["state_bytes"] < CAPACITY_BYTES / 4
+
+
+@pytest.mark.slow
+def test_burst_of_transactions_with_small_keys_stays_within_capacity():
+    cluster, leader, _, _ = start_cluster()
+    for number in range(80):
+        leader.send("txn", (), [("put", f"/{number}/{index}", b"") for index in range(100)], ())
+    cluster.advance(100)
+    assert 0 < leader.kv_status()["state_memory_bytes"] < MAX_STORE_BYTES
 
 
 def test_backup_lease_is_granted_near_and_at_the_capacity():

@@ -19,9 +19,7 @@ def test_snapshot_load_reports_progress(tmp_path):
     files = SnapshotFiles(SnapshotDir(tmp_path, CLUSTER_ID), Counter(), reports.append)
     files.open()
     assert files.load(3, 1) is not None
-    read_reports = [f"reading the snapshot: {size} of 3 MiB" for size in range(4)]
-    build_reports = [f"building the state from the snapshot: {percent} %" for percent in (0, 25, 50, 75, 100)]
-    assert reports == read_reports + build_reports
+    assert reports == [f"reading the snapshot: {percent} %" for percent in (0, 16, 33, 50, 100)]
 
 
 def test_garbage_collector_is_paused_during_snapshot_load(tmp_path, monkeypatch):

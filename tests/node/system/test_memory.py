@@ -97,7 +97,9 @@ def test_v1_container_inherits_limit_of_an_unmounted_ancestor(tmp_path):
 @pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
 def test_resource_limit_applies_if_it_is_the_lowest(tmp_path, resource_limits, name):
     resource_limits[getattr(resource, name)] = 9_000
-    assert make_system(tmp_path).read_limit() == MemoryLimit(9_000, name, 512_000)
+    used_bytes = {"VmData" if name == "RLIMIT_DATA" else "VmSize": 2_000}
+    monkeypatch.setattr("danube_raft.node.system.memory.read_process_memory_bytes", lambda name, _: used_bytes[name])
+    assert make_system(tmp_path).read_limit() == MemoryLimit(9_000, name, 7_000)
 
 
 def test_kernel_file_with_invalid_utf8_is_parsed(tmp_path):

@@ -146,9 +146,9 @@ def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterato
             "credential. Set cluster_key_file on all nodes (see `danube-raft key new`), and remove `insecure`"
         )
     limit_bytes, member_name = task.memory_limit
-    if machine.state_bytes >= largest_store_bytes(limit_bytes):
+    if machine.memory_bytes >= largest_store_bytes(limit_bytes):
         yield OutOfMemory(
-            f"etcd's data needs {required_memory_bytes(machine.state_bytes + 1) // MIB} MiB of memory, but member "
+            f"etcd's data needs {required_memory_bytes(machine.memory_bytes + 1) // MIB} MiB of memory, but member "
             f"{member_name} has a limit of {limit_bytes // MIB} MiB. Give every node that much memory, or delete keys "
             "in etcd"
         )

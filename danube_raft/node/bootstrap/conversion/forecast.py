@@ -118,7 +118,7 @@ def _measure(task: ConversionTask, is_etcd_running: bool) -> DataForecast:
     summary = (
         f"{len(machine.history.records)} keys at revision {machine.revision} take {machine.quota_used_bytes // MIB} "
         f"MiB of the quota of {machine.quota_bytes // MIB} MiB and of {max(task.spare_disk[0], 0) // MIB} MiB of spare "
-        f"disk space, and need {required_memory_bytes(machine.state_bytes) // MIB} MiB of memory"
+        f"disk space, and need {required_memory_bytes(machine.memory_bytes) // MIB} MiB of memory"
     )
     return DataForecast(summary, obstacles, warnings)
 

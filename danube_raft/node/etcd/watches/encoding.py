@@ -70,8 +70,8 @@ def max_flow_control_bytes(events: Sequence[WireEvent]) -> int:
 
 
 @_cache_last_result
-def encode_events(events: Sequence[WireEvent], oldest_revision: int) -> bytes:
-    """The events of a response. The events of `oldest_revision` get no previous records."""
+def encode_events(events: Sequence[WireEvent], oldest_revision: int, earlier_parts: Sequence[SharedPart] = ()) -> bytes:
+    """The events of a response, after `earlier_parts`. The events of `oldest_revision` get no previous records."""
     response = messages.WatchResponse()
     for event in events:
         kind, record, previous_record = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
@@ -83,7 +83,8 @@ def encode_events(events: Sequence[WireEvent], oldest_revision: int) -> bytes:
             fill_key_value(event_message.kv, record)
         if previous_record is not None and event_revision(event) != oldest_revision:
             fill_key_value(event_message.prev_kv, previous_record)
-    return bytes(response.SerializeToString())
+    encoded_events = bytes(response.SerializeToString())
+    return b"".join([*(part.data for part in earlier_parts), encoded_events]) if earlier_parts else encoded_events
 
 
 @_cache_last_result
@@ -114,10 +115,25 @@ _shared_events: WeakValueDictionary[tuple[int, object, int, bool], SharedEvents]
 def share_events(events: Sequence[WireEvent]) -> SharedEvents:
     """Return equal events, which another watch may already hold.
 
-    A watch buffers a revision until it is complete. Otherwise each watch would hold its own copy of a large revision.
+    A watch buffers the last frame of an incomplete revision. Otherwise each watch would hold its own copy.
     """
     candidate, last_event = SharedEvents(events), events[-1]
     key = event_revision(last_event), last_event[EVENT_RECORD][KEY], len(events), last_event[EVENT_PREVIOUS] is None
     if _shared_events.get(key) != candidate:
         _shared_events[key] = candidate
     return _shared_events[key]
+
+
+class SharedPart:
+    """Serialized events of an incomplete revision. Unlike plain bytes, they can be weakly referenced."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+_shared_parts: WeakValueDictionary[bytes, SharedPart] = WeakValueDictionary()
+
+
+def share_part(data: bytes) -> SharedPart:
+    """Return a part with equal data, which another watch may already hold."""
+    return _shared_parts.setdefault(data, SharedPart(data))

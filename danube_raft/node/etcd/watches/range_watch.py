@@ -18,6 +18,7 @@ from bisect import bisect_right
 from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted, Unauthenticated
+from danube_raft.grpc.call import GrpcCall, Rpc
 from danube_raft.kv.events import event_revision
 from danube_raft.node.etcd.records import (
     ACCESS_DENIED_CODES,
@@ -30,6 +31,7 @@ from danube_raft.node.etcd.records import (
 from danube_raft.node.etcd.request_limits import GRPC_OVERHEAD_BYTES
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, NODE_REQUEST_TIMEOUT_MS, READ_BARRIER, Client
 from danube_raft.node.etcd.watches import encoding
+from danube_raft.node.etcd.watches.large_revision import LargeRevision
 from danube_raft.node.etcd.watches.starts import WatchStarts
 from danube_raft.wire.client import (
     REPLY_RESULT,
@@ -77,6 +79,7 @@ def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
 class WatchOwner(Protocol):
     """The Watch call that a watch belongs to. `WatchStream` implements and documents these members."""
 
+    call: Rpc
     client: Client
     start_limiter: WatchStarts
     watches_by_id: dict[int, RangeWatch]
@@ -133,8 +136,9 @@ class RangeWatch:
         """Frames that wait for `created`. The credit limits them."""
         self._unsent_events: list[WireEvent] = []
         """Events that have arrived and were not sent yet."""
-        self._shared_frames: list[encoding.SharedEvents] = []
-        """The frames of an incomplete revision, which other watches can share while a watch refers to them."""
+        self._shared_frame: encoding.SharedEvents | None = None
+        """The last frame of an incomplete revision, which other watches can share while a watch refers to it."""
+        self._large_revision: LargeRevision | None = None
         self._pending_window_update_bytes = 0
         """Credit that has not been returned to the node yet."""
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -224,7 +228,8 @@ class RangeWatch:
         self._stream.were_credentials_accepted = True
         self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
-            self._process_frame(reply)
+            if not self._is_closed:
+                self._process_frame(reply)
 
     # ---------------------------------------------------------------- frames of the node
 
@@ -291,12 +296,11 @@ class RangeWatch:
         # the mark.
         if self._is_replaying:
             self._send_events(self._next_revision - 1)
-        if frame.has_more:
-            self._shared_frames.append(encoding.share_events(frame.events))
-            self._unsent_events += self._shared_frames[-1]
-        else:
-            self._shared_frames.clear()
-            self._unsent_events += frame.events
+        if self._unsent_events and not self._serialize_unsent_events().can_be_sent():
+            self._cancel_for_lack_of_memory()
+            return
+        self._shared_frame = encoding.share_events(frame.events) if frame.has_more else None
+        self._unsent_events += self._shared_frame or frame.events
         self._next_revision = frame.revision if frame.has_more else frame.revision + 1
         if not self._is_replaying:
             self._send_events(self._next_revision - 1)
@@ -304,6 +308,25 @@ class RangeWatch:
             self._stream.watches_awaiting_credit.add(self)
         else:
             self.send_flow_control_credit()
+
+    def _serialize_unsent_events(self) -> LargeRevision:
+        """Move the unsent events, which all have the incomplete revision, to `_large_revision`."""
+        events, self._unsent_events = self._unsent_events, []
+        if self._large_revision is None:
+            is_json = not isinstance(self._stream.call, GrpcCall)
+            self._large_revision = LargeRevision(self._stream.client.link, is_json, self._allows_fragments)
+        oldest_revision = self._oldest_revision if self._oldest_revision == self._next_revision else 0
+        self._large_revision.add(encoding.encode_events(events, oldest_revision), len(events))
+        return self._large_revision
+
+    def _cancel_for_lack_of_memory(self) -> None:
+        """Report the incomplete revision as compacted, after which clients read their keys again."""
+        self._shared_frame = self._large_revision = None
+        self.close()
+        reason = f"this node lacks the memory to send the events of revision {self._next_revision}"
+        self._stream.send(
+            0, watch_id=self.id, canceled=True, compact_revision=self._next_revision + 1, cancel_reason=reason
+        )
 
     def can_report_progress(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
@@ -322,7 +345,8 @@ class RangeWatch:
         self.min_progress_revision, self.is_idle = revision, False
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
-        encoded_events = encoding.encode_events(events, oldest_revision)
+        large_revision, self._large_revision = self._large_revision, None
+        encoded_events = encoding.encode_events(events, oldest_revision, large_revision.parts if large_revision else ())
         # As in etcd, a fragment with several events is smaller than this.
         max_bytes = self.link.config.max_request_bytes + GRPC_OVERHEAD_BYTES
         needs_fragments = self._allows_fragments and len(encoded_events) > max_bytes - encoding.ENVELOPE_OVERHEAD_BYTES
@@ -332,7 +356,7 @@ class RangeWatch:
     def _cancel_or_restart(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
-        self._unsent_events, self._shared_frames = [], []
+        self._unsent_events, self._shared_frame, self._large_revision = [], None, None
         if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1
