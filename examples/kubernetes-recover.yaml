@@ -29,7 +29,7 @@ spec:
         limits: {memory: 2Gi}
       env:
         - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
-        - {name: DANUBE_RAFT_QUOTA_BYTES, value: "713031680"} # 680 MiB
+        - {name: DANUBE_RAFT_QUOTA_BYTES, value: "536870912"} # 512 MiB
         - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
         - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "danube-raft-0.danube-raft:7650"}
         - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}

@@ -68,7 +68,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
-          # Sized for two million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
+          # Sized for 1.7 million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
           # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
@@ -78,7 +78,7 @@ spec:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
-            - {name: DANUBE_RAFT_QUOTA_BYTES, value: "713031680"} # 680 MiB
+            - {name: DANUBE_RAFT_QUOTA_BYTES, value: "536870912"} # 512 MiB
             # [::] accepts IPv4 and IPv6, and also works on a host without IPv6.
             - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
             - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "$(POD).danube-raft:7650"}

@@ -117,7 +117,7 @@ class _Sections:
     """Decodes blocks on demand. Each section must be read to its end, in the order of the snapshot."""
 
     def __init__(self, chunks: Iterable[bytes], report_progress: Callable[[int], None]) -> None:
-        self._objects = map(itemgetter(0), decode_objects(chunks))
+        self._objects: Iterator[Any] = map(itemgetter(0), decode_objects(chunks))
         self.header = header = SnapshotHeader(*next(self._objects, ()))
         check_feature_level(header.feature_level)
         expect(len(header.counts) == section_count(header.feature_level), f"it has {len(header.counts)} sections")

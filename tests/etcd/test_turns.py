@@ -308,7 +308,7 @@ def test_random_slow_clients_starve_no_read_and_stay_in_bounds(port, seed):
 @pytest.mark.parametrize(("store_gib", "free_gib", "has_spare"), [(1, 20, True), (20, 20, False), (1, 0, False)])
 def test_spare_memory_leaves_what_the_store_needs(monkeypatch, store_gib, free_gib, has_spare):
     monkeypatch.setattr(response_memory, "read_memory_limit", partial(MemoryLimit, 24 << 30, "RAM", free_gib << 30))
-    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_gib << 30})
+    monkeypatch.setattr(response_memory, "parse_status", lambda _: {"state_memory_bytes": store_gib << 30, "keys": 1})
     link = SimpleNamespace(config=Config(), lanes=turns.create_lanes(), request=lambda *args: args[-1]((1, 1, 0)))
     response_memory.ResponseMemory(link).configure_lanes()
     assert {lane.measure_spare_bytes(0) > 0 for lane in link.lanes.values()} == {has_spare}

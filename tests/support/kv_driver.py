@@ -44,7 +44,7 @@ def dump(machine):
         "revision": (history.revision, history.compaction_revision, history.event_bytes, history.state_bytes),
         "base_version_count": history.base_version_count,
         "reclaimable_bytes": history.reclaimable_bytes,
-        "memory_bytes": machine.memory_bytes,
+        "memory_counters": (history.wide_key_bytes, leases.key_count),
         "records": sorted(history.records.items()),
         "chains": sorted(history.chains.items()),
         "events": list(history.events),

@@ -9,7 +9,6 @@ Slow clients may hold only *spare* memory, which the sizing rule does not need f
 
 from __future__ import annotations
 
-
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.etcd.node_link import NodeLink
@@ -20,7 +19,6 @@ from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.wire.client import REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
-
 
 SPARE_SHARE_DIVISOR = 3
 """The two lanes and the snapshot exports each get this fraction of the spare memory."""

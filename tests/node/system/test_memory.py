@@ -95,7 +95,7 @@ def test_v1_container_inherits_limit_of_an_unmounted_ancestor(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
-def test_resource_limit_applies_if_it_is_the_lowest(tmp_path, resource_limits, name):
+def test_resource_limit_applies_if_it_is_the_lowest(monkeypatch, tmp_path, resource_limits, name):
     resource_limits[getattr(resource, name)] = 9_000
     used_bytes = {"VmData" if name == "RLIMIT_DATA" else "VmSize": 2_000}
     monkeypatch.setattr("danube_raft.node.system.memory.read_process_memory_bytes", lambda name, _: used_bytes[name])
