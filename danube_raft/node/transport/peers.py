@@ -404,9 +404,10 @@ def unpack_peer_message(
     envelope, public_key, last_frame = received_frames
     packed: Buffer = last_frame.buffer
     if envelope is not None and len(envelope) >= MAX_FRAMES_PER_PEER_MESSAGE:
-        routing_id, marker, *chunks = envelope
-        if marker == peer.CHUNKS_MARKER:
-            envelope, packed = [routing_id], b"".join([*chunks, packed])
+        if envelope[1] == peer.CHUNKS_MARKER:
+            packed = b"".join([*envelope[2:], packed])
+            # Keep only the routing ID. This frees the chunks before decoding makes another copy.
+            del envelope[1:]
         else:
             envelope = None
     counters[PEER_RECEIVED_BYTES] += len(packed)
