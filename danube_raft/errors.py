@@ -17,7 +17,9 @@
         ├── StateLost, RaftStateLost, RemovedFromCluster, OutOfMemory
         ├── DiskFailed
         │   └── DiskFull
-        └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
+        ├── ConfigInvalid
+        │   └── DataDirCopied
+        └── PortInUse, DataDirInUse, NewerFormat, CrashLoop
 
 On the wire, an error consists of a stable code, a message that states the problem and the remedy, and details. Codes
 below 100 are `Rejected`, codes from 100 to 149 are `Uncertain`, and codes from 150 are `Fatal`. Low-level exceptions
@@ -280,6 +282,21 @@ class ConfigInvalid(Fatal):
 
     code = 153
     exit_code = 2
+
+
+class DataDirCopied(ConfigInvalid):
+    """The node runs on a copy of a data directory, and another node is the member with its ID."""
+
+    code = 165
+
+    @classmethod
+    def of(cls, node_id: int, address: str) -> DataDirCopied:
+        """Create the error for a copy of the node at `address`. For internal use."""
+        return cls(
+            f"this node and the member at {address} run on copies of one data directory, as node {node_id}. "
+            "The member keeps its ID, so this node is exiting. To add this host to the cluster, start it with an empty "
+            "data directory. To use the copy as a separate cluster, run `danube-raft node recover` on it"
+        )
 
 
 class PortInUse(Fatal):

@@ -7,6 +7,7 @@
     node.key        the node's secret key, which is tied to its node ID
     cluster.key     the cluster key, if peer certificates have delivered it (`cluster_key_file.py`)
     founding.json   the bootstrap record: the cluster that this node agreed to bootstrap, if it was started with seeds
+    copy.json       exists if this directory is a copy of a running member's; prevents a node from starting
     log/            the RocksDB database of the log (`log_store.py`)
     mark            what the log is known to have contained (`durable_mark.py`); created before the identity
     auth            whether authentication is enabled (`auth_marker.py`)
@@ -69,6 +70,7 @@ MEMBER_DIR, MEMBER_STORE_DIR = "member", "danube-raft"
 """etcd's directory for the data of a member, and its subdirectory for the store."""
 FENCED_MARKER, COLLECTED_DIR = "fenced", "converted"
 """Both exist while a store is being moved into `member` (`store_migration.py`)."""
+COPY_MARKER = "copy.json"
 STATE_FILES = frozenset(
     name + suffix
     for name in (
@@ -76,6 +78,7 @@ STATE_FILES = frozenset(
         "boot_epoch.json",
         "node.key",
         "founding.json",
+        COPY_MARKER,
         "log",
         durable_mark.FILE_NAME,
         auth_marker.FILE_NAME,
@@ -418,6 +421,19 @@ class DataDir(LockedDir):
         assert len(bootstrap_record.configuration) <= MAX_BOOTSTRAP_RECORD_BYTES
         configuration_base64 = base64.b64encode(bootstrap_record.configuration).decode()
         self._write_json("founding.json", {**bootstrap_record._asdict(), "configuration": configuration_base64})
+
+    def mark_as_copy(self, reason: str) -> None:
+        """Record that this directory is a copy of a running member's. Durable on return."""
+        self._write_json(COPY_MARKER, {"cluster_id": self._last_known_cluster_id(), "reason": reason})
+
+    def read_copy_reason(self) -> str:
+        """Return the argument of `mark_as_copy`; empty without a mark, or after `node recover`. Raises Corrupt."""
+        fields = self._read_json(COPY_MARKER)
+        return "" if fields is None or fields["cluster_id"] != self._last_known_cluster_id() else str(fields["reason"])
+
+    def _last_known_cluster_id(self) -> int:
+        identity = self.last_known_identity()
+        return 0 if identity is None else identity.cluster_id
 
     def read_boot_epoch(self) -> int:
         """Read the number of times that the node has been started. Requires an identity. Raises Corrupt."""

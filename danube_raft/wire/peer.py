@@ -10,6 +10,8 @@ During a rolling upgrade, nodes of two versions exchange these messages, so the 
 
 - A new field comes last in its message and has a default.
 - A receiver ignores unknown fields, and uses the default for any field that an older sender omitted.
+- Since 0.6.0, `nil` and the sender's boot nonce follow the last field. No field is `nil`, and older receivers ignore
+  both like unknown fields.
 - Entries cannot gain fields in this way, because the hash chain covers every field. The content of the log changes only
   with a new feature level (`features.py`).
 
@@ -52,6 +54,8 @@ class Header(NamedTuple):
     receiver: int
     term: int
     boot_epoch: int
+    boot_nonce: int = 0
+    """A random number that distinguishes boots with the same epoch; 0 during bootstrapping, and up to release 0.5.0."""
 
 
 # ---------------------------------------------------------------- Raft
@@ -357,7 +361,7 @@ class Join(NamedTuple):
 class LaterBoot(NamedTuple):
     """The sender has seen a later boot epoch of the receiver, which is therefore running on a stale data directory.
 
-    It is also sent to one of two nodes that run on copies of a data directory with the same boot epoch.
+    It is also sent to a node that repeats the boot epoch of an earlier boot.
     """
 
     boot_epoch: int
@@ -403,7 +407,8 @@ Message = (
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
 _KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
-_HEADER_FIELD_COUNT = 2 + len(Header._fields)
+_HEADER_FIELD_COUNT = 7
+"""The version, the kind, and the header without its boot nonce."""
 _INTEGER_LIMIT = 1 << 63
 """All integers are below this limit. MessagePack allows larger ones, which would overflow in sums and in the log."""
 
@@ -472,10 +477,12 @@ def pack(header: Header, message: Message) -> bytes:
 
 def to_array(header: Header, message: Message) -> WireArray:
     """The content of a message's frame."""
-    return VERSION, _KIND_BY_TYPE[type(message)], *header, *message
+    cluster_id, sender, receiver, term, boot_epoch, boot_nonce = header
+    fields = (VERSION, _KIND_BY_TYPE[type(message)], cluster_id, sender, receiver, term, boot_epoch) + message  # noqa: RUF005 -- faster
+    return fields + (None, boot_nonce) if boot_nonce else fields  # noqa: RUF005
 
 
-def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
+def unpack(frame: codec.Buffer) -> tuple[Header, Message]:  # noqa: C901 -- a call would slow down every message
     """Unpack a frame into (header, message). Raises `codec.Malformed` for a frame that no version could have sent."""
     fields = codec.unpack(frame)
     if type(fields) is not tuple or len(fields) < _HEADER_FIELD_COUNT:
@@ -484,6 +491,9 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
     message_type, types, defaults, get_integer_fields, array_validators = _SCHEMAS[kind]
+    boot_nonce = 0
+    if fields[-2] is None and type(fields[-1]) is int:
+        fields, boot_nonce = fields[:-2], fields[-1]
     if len(fields) != len(types):
         fields = fields[: len(types)] + defaults[len(fields) :]
     if tuple(map(type, fields)) != types or max(get_integer_fields(fields)) >= _INTEGER_LIMIT:
@@ -491,7 +501,7 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     for position, array_validator in array_validators:
         if not array_validator(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
-    header = Header._make(fields[2:_HEADER_FIELD_COUNT])
+    header = tuple.__new__(Header, fields[2:_HEADER_FIELD_COUNT] + (boot_nonce,))  # noqa: RUF005 -- faster than `_make`
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
     message = message_type._make(fields[_HEADER_FIELD_COUNT:])

@@ -10,6 +10,7 @@
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 from zlib import crc32
 
 from danube_raft.errors import RemovedFromCluster
@@ -70,11 +71,21 @@ _NO_SEND_FAILURES = []
 _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
 
+class RoutedFrame(NamedTuple):
+    """A probe or its reply, with the address that the probe was sent to."""
+
+    dialed_address: str
+    sender: int
+    frame: bytes
+
+
 class Node:
     """One simulated node. `boot` starts it, and `crash` stops it."""
 
     def __init__(self, member, config, bootstrap_record, env, rng, drift_ppm=0, predecessor=None):
         self.node_id = node_id = member.node_id
+        self.network_id = node_id
+        """Identifies the node in `Network`. It differs from the node ID only for a copy of another node."""
         self.address, self.client_address = member.raft_addr, member.client_addr
         self.bootstrap_record = bootstrap_record
         self.has_slow_background_jobs = True
@@ -86,6 +97,8 @@ class Node:
         """Whether the disk has lost acknowledged data, or the node was replaced. It must then give up its ID."""
         self.on_history_conflict = None
         """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
+        self.on_copy_detected = None
+        """Receives this node when it exits with DataDirCopied. None: that is a failure of the run."""
         self.previous_node_ids = () if predecessor is None else (predecessor.node_id, *predecessor.previous_node_ids)
         """The earlier node IDs of this data directory."""
         self.disk = Disk(rng, self._on_log_change_durable) if predecessor is None else predecessor.disk
@@ -142,6 +155,15 @@ class Node:
     def clock_error_ms(self):
         """The accumulated drift of the node's monotonic clock."""
         return self._clock.error_ms()
+
+    @property
+    def configuration(self):
+        """The newest configuration that the node has."""
+        return self._consensus._known_nodes.configuration
+
+    def set_seeds(self, addresses):
+        """Takes effect at the next start."""
+        self._config = replace(self._config, seed_nodes=tuple(addresses))
 
     def raise_append_limit(self, max_bytes):
         """Raise `append_max_bytes` to `max_bytes`, without a restart. Returns whether it was lower."""
@@ -216,10 +238,12 @@ class Node:
             process.is_disk_failure_expected, process.on_exit = disk.has_failed, self._on_process_exit
         self._processes[KV].on_state_lost = self.snapshot_steps.on_state_lost
         self._processes[CONSENSUS].on_receive = self._on_consensus_receive
+        if self.on_copy_detected is not None:
+            self._processes[CONSENSUS].on_copy_detected = partial(self.on_copy_detected, self)
         if env.assign_new_id is not None:
             for process in self._processes.values():
                 process.on_removal_or_state_loss = self._on_removal_or_state_loss
-        env.network.start(self.node_id)
+        env.network.start(self.network_id)
         for process in self._processes.values():
             process.start(self._rng.randrange(1, 100 * MS))
 
@@ -232,7 +256,7 @@ class Node:
         self._increment_coverage_counter("crashed")
         for process in self._processes.values():
             process.is_alive = False
-        env.network.stop(self.node_id)
+        env.network.stop(self.network_id)
         env.on_node_stopped(self.node_id)
         self.snapshot_steps.on_node_stopped()
         self.disk.crash()
@@ -312,11 +336,12 @@ class Node:
 
     def receive_from_peer(self, frame):
         if self.is_up:
+            envelope = (b"link",)
+            if isinstance(frame, RoutedFrame):
+                envelope, frame = (frame.dialed_address.encode(), b"%d" % frame.sender), frame.frame
             header, message = peer.unpack(frame)
             input_channel = PROBES if isinstance(message, peer.NodeInfo) else PEERS
-            # The envelope of a probe is the requester's ID. The envelope of its reply is the probed address.
-            envelope = message.raft_addr if isinstance(message, peer.NodeInfo) else str(header.sender)
-            self._processes[CONSENSUS].deliver([(input_channel, FromPeer((envelope.encode(),), header, message))])
+            self._processes[CONSENSUS].deliver([(input_channel, FromPeer(envelope, header, message))])
 
     def link_down(self, peer_id):
         """The connection to another node was closed or refused."""
@@ -353,8 +378,8 @@ class Node:
             elif edge == PROBES:
                 self._send_probe(message)
             elif edge == PEERS:
-                (requester_id,), reply = message
-                self._env.network.send(self.node_id, int(requester_id), reply)
+                (dialed_address, requester_id), reply = message
+                self._send_routed(int(requester_id), dialed_address.decode(), reply)
             else:
                 assert edge == SUPERVISOR, f"no route for the edge {edge}"
         for edge, messages in local_messages.items():
@@ -420,14 +445,14 @@ class Node:
         env = self._env
         # The frame goes to whichever node now listens at that address.
         receiver = env.node_id_at(self._peer_addresses.get(header.receiver, ""))
-        if receiver in (0, self.node_id):
+        if receiver in (0, self.network_id):
             env.report_fact(MessageNotSent(header, message))
             return False
         self.counts["timeout_now_sent"] += isinstance(message, peer.TimeoutNow)
         self.counts["transfer_campaigns"] += isinstance(message, peer.RequestVote) and message.transfer
         frame = peer.pack(header, message)
         lane_index = 1 if isinstance(message, _BULK_MESSAGE_TYPES) else 0
-        was_accepted = env.network.send(self.node_id, receiver, frame, lane_index)
+        was_accepted = env.network.send(self.network_id, receiver, frame, lane_index)
         env.trace.add(
             env.schedule.now,
             "peer",
@@ -445,9 +470,17 @@ class Node:
 
     def _send_probe(self, probe):
         receiver = self._env.node_id_at(probe.address)
-        if receiver not in (0, self.node_id):
+        if receiver:
             self.counts["probes_sent"] += 1
-            self._env.network.send(self.node_id, receiver, peer.pack(probe.header, probe.message))
+            self._send_routed(receiver, probe.address, peer.pack(probe.header, probe.message))
+
+    def _send_routed(self, receiver, dialed_address, frame):
+        """Send a probe or its reply. As on a real connection, the route does not depend on the frame's content."""
+        routed_frame = RoutedFrame(dialed_address, self.network_id, frame)
+        if receiver == self.network_id:
+            self._env.schedule.after(100, self.receive_from_peer, routed_frame)
+        else:
+            self._env.network.send(self.network_id, receiver, routed_frame)
 
     def _send_to_client(self, message, client_failures):
         """Send a response. Like `ClientPort`, drop the iteration's later messages to a client after a failed send."""

@@ -16,7 +16,7 @@ The node routes the messages.
 from collections import deque
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost, RemovedFromCluster, StateLost
+from danube_raft.errors import DataDirCopied, DiskFailed, HistoryConflict, RaftStateLost, RemovedFromCluster, StateLost
 from tests.simulator.schedule import MS, SECOND
 
 MAX_MESSAGES_PER_ITERATION = 1_000
@@ -85,6 +85,8 @@ class Process:
         """Called when the node was removed or has lost Raft state. If None, that error fails the run."""
         self.on_history_conflict = None
         """Called when the process exits with HistoryConflict. If None, that error fails the run."""
+        self.on_copy_detected = None
+        """Called when the process exits with DataDirCopied. If None, that error fails the run."""
         self.is_disk_failure_expected = lambda: False
         """Returns whether a disk failure was injected. Any other handler error is a product bug, and fails the run."""
         self.on_receive = None
@@ -173,6 +175,11 @@ class Process:
             if self.on_history_conflict is None:
                 raise
             self.on_history_conflict()
+            return False
+        except DataDirCopied:
+            if self.on_copy_detected is None:
+                raise
+            self.on_copy_detected()
             return False
         except DiskFailed:
             if not self.is_disk_failure_expected():

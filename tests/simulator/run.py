@@ -11,6 +11,8 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.simulator.copied_disks import EFFECTS as COPY_EFFECTS
+from tests.simulator.copied_disks import CopiedDisksSimulation
 from tests.simulator.faults import FAIL_SNAPSHOT_READ, InjectedFault, fault_kinds_for
 from tests.simulator.history import OK, REJECTED, UNCERTAIN
 from tests.simulator.livelock import Livelock, cpu_time_limit
@@ -26,6 +28,8 @@ from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 MAX_FAILURE_SIGNATURE_CHARS = 80
 REVERTED_DISK_SEED_INTERVAL = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
+COPIED_DISKS_SEED_INTERVAL = 9
+"""Every ninth seed also simulates copies of disks. These seeds revert no disk."""
 CPU_LIMIT_S = 60.0
 """CPU time at one virtual instant after which a simulation is hung. Each virtual second adds one for the checks."""
 
@@ -81,8 +85,8 @@ def run_seed(options, print_trace_line=None):
             simulation.run()
             report = _build_report(simulation)
             _check_run_had_leader_and_faults(report, simulation)
-            if _should_run_disk_revert_scenario(options):
-                simulation, faults = RevertedDiskSimulation(options.seed, print_trace_line), ()
+            if scenario := _choose_scenario(options):
+                simulation, faults = scenario(options.seed, print_trace_line), ()
                 simulation.run()
                 report.effects.update(simulation.effects)
     except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
@@ -94,9 +98,13 @@ def run_seed(options, print_trace_line=None):
     return report
 
 
-def _should_run_disk_revert_scenario(options):
-    """Whether the seed also runs `reverted_disk.py`, which chooses its own cluster size, duration and faults."""
-    return options == Options(options.seed) and options.seed % REVERTED_DISK_SEED_INTERVAL == 0
+def _choose_scenario(options):
+    """Return the scenario that the seed also runs, if any. It chooses its own cluster size, duration and faults."""
+    if options != Options(options.seed):
+        return None
+    if options.seed % REVERTED_DISK_SEED_INTERVAL == 0:
+        return RevertedDiskSimulation
+    return CopiedDisksSimulation if (options.seed + 1) % COPIED_DISKS_SEED_INTERVAL == 0 else None
 
 
 def _failure_signature(error):
@@ -246,8 +254,8 @@ RARE_COVERAGE_COUNTERS = (
     "installs_interrupted",
     "transfers_resumed",
 )
-MIN_RUNS_FOR_DISK_REVERT_COVERAGE = 100
-"""From this many reverted disks on, all of their effects must have occurred."""
+MIN_RUNS_FOR_SCENARIO_COVERAGE = 100
+"""From this many runs of a scenario on, all of its effects must have occurred."""
 MIN_RUNS_FOR_RARE_COVERAGE = 2_000
 """From this many simulations on, `RARE_COVERAGE_COUNTERS` are required too."""
 
@@ -295,8 +303,10 @@ def check_coverage(reports):
         for effect in required_counters
         if not coverage_counts[effect] and max_nodes >= min_nodes_to_cover(effect)
     ]
-    if coverage_counts["disks_reverted"] >= MIN_RUNS_FOR_DISK_REVERT_COVERAGE:
+    if coverage_counts["disks_reverted"] >= MIN_RUNS_FOR_SCENARIO_COVERAGE:
         uncovered_counters += [effect for effect in REVERT_EFFECTS if not coverage_counts[effect]]
+    if coverage_counts["clusters_copied"] >= MIN_RUNS_FOR_SCENARIO_COVERAGE:
+        uncovered_counters += [effect for effect in COPY_EFFECTS if not coverage_counts[effect]]
     if uncovered_counters:
         raise InsufficientCoverage(f"not covered by any seed: {', '.join(uncovered_counters)}")
     if not runs_with_leader_change:

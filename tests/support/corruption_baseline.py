@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from stepped_cluster import ClusterNode, DiskNode, SteppedCluster
-from stepped_node import CLUSTER_ID, MemoryDisk
+from stepped_node import MemoryDisk
 
 from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
@@ -192,7 +192,7 @@ class _BaselineRun:
         self._cluster.settle()
         last = max(self._log())
         term = self._victim.status()["term"] + 1
-        header = peer.Header(CLUSTER_ID, CANDIDATE, VICTIM, term, 1)
+        header = self._cluster.nodes[CANDIDATE].consensus._state.make_header(VICTIM, term)
         request = peer.RequestVote(last, self._log()[last].term, transfer=True)
         self._victim.queue_peer_message(FromPeer((b"peer", b""), header, request))
         self._cluster.settle()

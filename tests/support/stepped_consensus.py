@@ -55,6 +55,13 @@ def _is_heartbeat_reply(item):
     return isinstance(item, ToPeer) and isinstance(item.message, peer.HeartbeatReply)
 
 
+def identify_sender(consensus, header, now):
+    """Act as if the sender of `header` had responded to a probe at its address."""
+    nodes = consensus._known_nodes
+    if address := nodes.addresses.get(header.sender):
+        consensus._peer_boots.on_node_info(consensus._state.core, nodes.routes.choose(address), header, now)
+
+
 class SteppedConsensus(SteppedHandler):
     """Node 2 of three. Its disk confirms each write at once, unless `is_disk_stalled` is set."""
 
@@ -70,24 +77,32 @@ class SteppedConsensus(SteppedHandler):
         read_only=False,
         keys=None,
         members=MEMBERS[:3],
+        replaces=(),
     ):
         self.term = 1
         self._keys = {member.node_id: member.key for member in members}
         self.node_id = node_id
         self.is_disk_stalled = False
+        self.are_senders_at_their_addresses = True
+        """Whether the sender of each message counts as having responded to a probe at its address."""
         port = MEMBERS[node_id - 1].raft_addr.rpartition(":")[2]
         config = replace(
             config or Config(), raft_listen=f"127.0.0.1:{port}", client_listen=f"127.0.0.1:{int(port) + 10}"
         )
         bootstrap_record = BOOTSTRAP_RECORD._replace(configuration=pack_configuration(Configuration(members)))
         identity = Identity(node_id, CLUSTER, 4, self._keys.get(node_id, ""))
-        boot = Boot(config, identity, bootstrap_record, 2, read_only, keys=keys)
+        boot = Boot(config, identity, bootstrap_record, 2, read_only, replaces, keys)
         super().__init__(Consensus(boot, random.Random(1), lambda: 5, Counter()), 10_000)
         self.receive(LOG, recovered)
         self.receive(KV, snapshots_found or local.SnapshotsFound(points))
         if load:
             (load_request,) = self.pop_sent(local.LoadSnapshot)
             self.receive(KV, local.Applied(load_request.index))
+
+    def receive(self, edge, *messages):
+        for incoming in messages if edge == PEERS and self.are_senders_at_their_addresses else ():
+            identify_sender(self.handler, incoming.header, self.now)
+        super().receive(edge, *messages)
 
     def tick(self):
         sent_count = len(self.sent)

@@ -198,3 +198,11 @@ def test_random_and_corrupt_frames_raise_only_malformed():
         except Malformed:
             rejected_count += 1
     assert rejected_count > 50_000
+
+
+@pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)
+def test_boot_nonce_follows_all_fields_of_any_version(message):
+    header, fields = HEADER._replace(boot_nonce=99), peer.to_array(HEADER, message)
+    assert peer.pack(header, message) == pack((*fields, None, 99))
+    for later_fields in ((), ("a later field", 5)):
+        assert peer.unpack(pack((*fields, *later_fields, None, 99))) == (header, message)

@@ -69,8 +69,11 @@ class Collaborator:
 class ConsensusState:
     """State shared by the handler and all collaborators: the core, the kv-server's progress and outgoing messages."""
 
-    def __init__(self, boot: Boot, wall_clock_ms: Callable[[], int], counters: Counter[str]) -> None:
+    def __init__(
+        self, boot: Boot, wall_clock_ms: Callable[[], int], counters: Counter[str], boot_nonce: int = 0
+    ) -> None:
         self.boot = boot
+        self.boot_nonce = boot_nonce
         self.config = boot.config
         self.identity = boot.identity
         self.wall_clock_ms = wall_clock_ms
@@ -91,11 +94,18 @@ class ConsensusState:
         assert self.core is not None, "the log-writer has not reported the recovered log yet"
         return self.core
 
+    def make_header(self, receiver: int, term: int) -> peer.Header:
+        """Return the header for a probe or its reply."""
+        identity = self.identity
+        return peer.Header(identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch, self.boot_nonce)
+
     def send(self, receiver: int, message: peer.Message) -> None:
         """Send a message to a peer in the current term."""
         self.send_with_term(receiver, self.require_core().term, message)
 
     def send_with_term(self, receiver: int, term: int, message: peer.Message) -> None:
         identity = self.identity
-        header = peer.Header(identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch)
+        header = peer.Header(
+            identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch, self.boot_nonce
+        )
         self.outbox.append((LINKS, ToPeer(header, message)))

@@ -35,11 +35,10 @@ class DataLosses(Collaborator):
         """Record that a member has lost the entries that it had acknowledged up to `index`."""
         self._lost_acked_entries.append((now, node_id, index))
         log.error(
-            "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
+            "%s lost log entries that it had acknowledged (up to index %d). Resending them. "
+            "Check its disk, and that no other node runs on a copy of its data.",
             self._nodes.describe_node(node_id),
             index,
-            self._nodes.describe_cloned_nodes(node_id)
-            or "Check its disk, and that no other node runs on a copy of its data",
             extra={"fields": {"peer": node_id, "match_index": index}},
         )
 

@@ -36,8 +36,10 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
 from danube_raft.node.consensus import etcd_members
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.copy_check import CopyCheck
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.member_changes import MemberChanges
+from danube_raft.node.consensus.peer_boots import PeerBoots
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.raft.core import Core
@@ -77,9 +79,14 @@ class Discovery(Collaborator):
     """Discovers the cluster's members and requests membership for this node."""
 
     def __init__(
-        self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber, member_changes: MemberChanges
+        self,
+        state: ConsensusState,
+        nodes: KnownNodes,
+        prober: NodeProber,
+        member_changes: MemberChanges,
+        boots: PeerBoots,
+        copy_check: CopyCheck,
     ) -> None:
-        self.member_messages = {peer.LaterBoot: self._on_later_boot}
         self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
         self._state = state
         boot = self._boot = state.boot
@@ -87,6 +94,8 @@ class Discovery(Collaborator):
         self._identity = boot.identity
         self._nodes = nodes
         self._prober = prober
+        self._boots = boots
+        self._copy_check = copy_check
         self._member_changes = member_changes
         self._outbox = state.outbox
         member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
@@ -167,7 +176,7 @@ class Discovery(Collaborator):
     def run_housekeeping(self, core: Core, now: int) -> None:
         for receiver, join in self._probe_and_collect_joins(core, now):
             if receiver == self._identity.node_id:
-                self._member_changes.on_join(core, receiver, self._identity.boot_epoch, join, now)
+                self._member_changes.on_join(core, receiver, join, now)
             else:
                 self._state.send(receiver, join)
 
@@ -279,14 +288,21 @@ class Discovery(Collaborator):
         if isinstance(reply, NotRaftPort):
             self._prober.record_reply(reply.address, reply, now)
         elif isinstance(reply.message, peer.NodeInfo):
-            dialed_address = reply.envelope[0].decode()
-            address = self._nodes.record_route(dialed_address, reply.message, now)
-            self._prober.record_reply(dialed_address, reply.message, now)
-            self._prober.record_reply(address, reply.message, now)
-            self._on_node_info(core, address, reply.message, now)
+            dialed_address, header, info = reply.envelope[0].decode(), reply.header, reply.message
+            address = self._nodes.record_route(dialed_address, info, now)
+            is_boot_probe = info.nonce == self._state.boot_nonce
+            if is_boot_probe:
+                self._copy_check.on_boot_identified(core, dialed_address, header, info)
+            self._boots.on_node_info(core, dialed_address, header, now)
+            if self._boots.is_responder(header):
+                self._copy_check.on_member_info(core, info)
+            if not is_boot_probe:
+                self._prober.record_reply(dialed_address, info, now)
+                self._prober.record_reply(address, info, now)
+                self._on_node_info(core, address, header, info, now)
 
-    def _on_node_info(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
-        if info.node_id == self._identity.node_id:
+    def _on_node_info(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
+        if (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce):
             new_address = self._updated_address(core)
             if new_address and address in self._nodes.routes.list_addresses(new_address):
                 self._move_to(core, new_address, now)
@@ -294,6 +310,8 @@ class Discovery(Collaborator):
             return
         if info.cluster_id == self._identity.cluster_id:
             self._other_cluster_seeds.pop(address, None)
+            if not self._boots.request_address(header, info.raft_addr, now):
+                return  # it may be a copy, whose configuration belongs to another history
             if info.configuration_index:
                 self._nodes.record_remote_configuration(
                     info.configuration_index, unpack_configuration(info.configuration), address
@@ -347,15 +365,15 @@ class Discovery(Collaborator):
 
     # ---------------------------------------------------------------- probes from other nodes
 
-    def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:  # noqa: ARG002
+    def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:
         """Reply to a request for this node's identity, or to a request to join a cluster."""
         identity, core, request_header = self._identity, self._state.core, incoming.header
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
+            self._boots.on_probe(request_header, now)
         else:
             reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
-        term = 0 if core is None else core.term
-        header = peer.Header(identity.cluster_id, identity.node_id, request_header.sender, term, identity.boot_epoch)
+        header = self._state.make_header(request_header.sender, 0 if core is None else core.term)
         self._outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
         return True
 
@@ -376,14 +394,6 @@ class Discovery(Collaborator):
         )
 
     # ---------------------------------------------------------------- removed or replaced
-
-    def _on_later_boot(self, core: Core, header: peer.Header, message: peer.LaterBoot, now: int) -> bool:  # noqa: ARG002
-        if message.boot_epoch <= self._identity.boot_epoch:
-            return False
-        raise RaftStateLost(
-            "this data directory is an old copy, or another node runs on a copy of it: "
-            f"{self._nodes.describe_node(header.sender)} rejected its boot epoch {self._identity.boot_epoch}"
-        )
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""

@@ -37,6 +37,7 @@ from danube_raft.node.consensus.collaborator import (
     NonMemberHandler,
     RaftObserver,
 )
+from danube_raft.node.consensus.copy_check import CopyCheck
 from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
 from danube_raft.node.consensus.disk_space import DiskSpace
@@ -48,6 +49,7 @@ from danube_raft.node.consensus.lost_files import LostFiles
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
 from danube_raft.node.consensus.memory_capacity import MemoryCapacities
+from danube_raft.node.consensus.peer_boots import PeerBoots
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.consensus.report_relay import ReportRelay
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
@@ -104,10 +106,10 @@ class Consensus(Handler):
     def __init__(
         self, boot: Boot, random: RandomSource, wall_clock_ms: Callable[[], int], counters: Counter[str]
     ) -> None:
-        self._state = ConsensusState(boot, wall_clock_ms, counters)
+        self._boot_nonce = random.randrange(1, 1 << 63)
+        self._state = ConsensusState(boot, wall_clock_ms, counters, self._boot_nonce)
         self.outbox = self._state.outbox
         self._random = random
-        self._boot_nonce = random.randrange(1, 1 << 63)
         self._pids = {CONSENSUS: boot.pid}
         self._kv_startup_applied_index = 0
         """The index of the state that the state machine loaded at startup."""
@@ -125,15 +127,18 @@ class Consensus(Handler):
         nodes = self._known_nodes = KnownNodes(state)
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
-        prober = NodeProber(state.identity, state.outbox, nodes.routes)
+        prober = NodeProber(state, nodes.routes)
+        boots = self._peer_boots = PeerBoots(state, nodes, prober, self._on_peer_message)
+        self._admit_boot = boots.admit_boot
+        copy_check = CopyCheck(state, nodes, prober)
         elections = self._elections = Elections(state.config, state.identity.node_id, nodes)
         snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
-        member_changes = MemberChanges(state, nodes, prober)
+        member_changes = MemberChanges(state, nodes, prober, boots)
         member_requests = MemberRequests(
             state, nodes, prober, member_changes, snapshots, elections.record_leader_transfer
         )
         self._forwarding = Forwarding(state, member_requests.serve)
-        self._discovery = Discovery(state, nodes, prober, member_changes)
+        self._discovery = Discovery(state, nodes, prober, member_changes, boots, copy_check)
         self._commit_index_sender = CommitIndexSender(state)
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
@@ -154,8 +159,10 @@ class Consensus(Handler):
             LeaderlessLogger(nodes),
             self._commit_index_sender,
             self._discovery,
+            copy_check,
             # Must follow the collaborators that change addresses in `run_housekeeping`.
             nodes,
+            boots,
             self._history_check,
             self._history_responder,
             self._data_losses,
@@ -404,8 +411,10 @@ class Consensus(Handler):
             handler = self._non_member_handlers[type(message)]
             if not (self._known_nodes.is_known_key(incoming.public_key) and handler(incoming, message, now)):
                 self._state.counters["peer_messages_refused"] += 1
-        elif core is None or not self._known_nodes.admit_message(core, incoming, now):
-            self._reject_message(header)
+        elif core is None:
+            self._state.counters["peer_messages_refused"] += 1
+        elif not self._known_nodes.admit_message(core, incoming, now, self._admit_boot):
+            return
         elif self._passes_history_check(core, header, message, now):
             self._on_member_message(core, header, message, now)
 
@@ -430,13 +439,6 @@ class Consensus(Handler):
         handler = self._member_handlers.get(type(message))
         if handler is None or not handler(core, header, message, now):
             self._state.counters["peer_messages_refused"] += 1
-
-    def _reject_message(self, header: peer.Header) -> None:
-        """Count a rejected message. If its boot epoch is outdated, notify the sender that it runs on a copy."""
-        self._state.counters["peer_messages_refused"] += 1
-        newer_boot_epoch = self._known_nodes.newer_boot_epoch(header)
-        if newer_boot_epoch and self._state.core is not None:
-            self._state.send(header.sender, peer.LaterBoot(newer_boot_epoch))
 
     def _on_send_failed(self, failure: SendFailed, now: int) -> None:
         """Handle a message that the link could not send.

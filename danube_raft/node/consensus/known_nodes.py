@@ -5,8 +5,9 @@
   cannot count.
 - With a cluster key, a message is accepted only over a connection authenticated with its sender's node key, which the
   configuration records.
-- A member may respond from an address other than the one in the configuration. The newest address is used until the
-  leader has written it to the configuration.
+- A message is accepted only from the boot that responds at its sender's address (`peer_boots.py`).
+- A member may move to an address other than the one in the configuration. The leader and leaderless nodes use it at
+  once. A follower waits for the configuration, unless its leader is the member that has moved.
 - A node that was offline for a long time learns the current members from the first node that responds
   (`discovery.py`). It connects to them and accepts their messages, but only its own log determines votes and quorums.
 - A leader also connects to joining nodes while they catch up (`member_changes.py`).
@@ -17,10 +18,10 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, is_same_address, normalize_address
-from danube_raft.config.peer_urls import has_peer_url
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.routes import Routes
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
@@ -61,6 +62,7 @@ class KnownNodes(Collaborator):
         self._config = state.config
         self._identity = state.identity
         self._outbox = state.outbox
+        self._counters = state.counters
         self._bootstrap_configuration = (
             Configuration() if bootstrap_record is None else unpack_configuration(bootstrap_record.configuration)
         )
@@ -87,11 +89,9 @@ class KnownNodes(Collaborator):
         self._have_peers_changed = True
         self._last_message_at: dict[int, int] = {}
         self._last_two_way_contact_at: dict[int, int] = {}
-        self._boot_epochs: dict[int, int] = {}
-        self._reported_addresses: dict[int, tuple[int, str]] = {}
-        """By member: the latest boot epoch in which it reported its address, and that address."""
-        self._duplicate_addresses: dict[int, frozenset[str]] = {}
-        """By member: the addresses of the nodes that run on copies of its data directory."""
+        self.admitted_boots: dict[int, tuple[int, int]] = {}
+        """By node ID: the epoch and nonce of the boot whose messages are accepted, until the address changes."""
+        self.are_links_open = False
 
     # ---------------------------------------------------------------- identities and addresses
 
@@ -124,43 +124,28 @@ class KnownNodes(Collaborator):
         """
         if self._joining_node_public_keys is not None:
             is_at_configured_address = (
-                self._node_id_by_address.get(normalize_address(self._configured_address(node_id))) == node_id
+                self._node_id_by_address.get(normalize_address(self.configured_address(node_id))) == node_id
             )
             if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
                 return
             self._ids_with_unconfirmed_address.add(node_id)
-        self._record_address_change(node_id, address)
+        self._record_address_change(core, node_id, address)
 
-    def record_reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
-        """Record the address that a member reported itself. Returns True on first detecting two nodes with its ID.
-
-        Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
-        belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
-        The exception is a running member that moves to the address that `etcdctl member update` has given it.
-        """
+    def record_reported_address(self, core: Core, node_id: int, address: str) -> None:
+        """Record the address that a member reported itself."""
         self._ids_with_unconfirmed_address.discard(node_id)
-        latest_epoch, known_address = self._reported_addresses.get(node_id, (0, ""))
-        peer_urls = self.configuration.peer_urls(node_id)
-        is_updated = has_peer_url(peer_urls, address) and not has_peer_url(peer_urls, known_address)
-        if boot_epoch > latest_epoch or (boot_epoch == latest_epoch and is_updated):
-            known_address = address
-            self._reported_addresses[node_id] = (boot_epoch, address)
-            self._duplicate_addresses.pop(node_id, None)
-        is_cloned_node = (
-            boot_epoch <= latest_epoch and address != known_address and node_id not in self._duplicate_addresses
-        )
-        if is_cloned_node:
-            self._duplicate_addresses[node_id] = frozenset((address, known_address))
-        if not is_cloned_node or boot_epoch < latest_epoch:
-            self._record_address_change(node_id, address)
-        return is_cloned_node
+        self._record_address_change(core, node_id, address)
 
-    def _record_address_change(self, node_id: int, address: str) -> None:
-        if self.addresses.get(node_id, address) != address:
+    def _can_change_address(self, core: Core, node_id: int) -> bool:
+        """Whether this node decides on a move. A follower cannot tell whether the leader still reaches the member."""
+        return core.leader_id in (0, self._identity.node_id, node_id)
+
+    def _record_address_change(self, core: Core, node_id: int, address: str) -> None:
+        if self.addresses.get(node_id, address) != address and self._can_change_address(core, node_id):
             self._changed_addresses[node_id] = address
             self._have_peers_changed = True
 
-    def _configured_address(self, node_id: int) -> str:
+    def configured_address(self, node_id: int) -> str:
         """Return a node's address in the configuration; empty if it is not a member."""
         member = self.configuration.member(node_id)
         return "" if member is None else member.raft_addr
@@ -168,7 +153,7 @@ class KnownNodes(Collaborator):
     def record_probe_responder(self, node_id: int, address: str) -> None:
         """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
         self._node_id_by_address[normalize_address(address)] = node_id
-        if is_same_address(address, self._configured_address(node_id)):
+        if is_same_address(address, self.configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
 
     def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
@@ -187,13 +172,18 @@ class KnownNodes(Collaborator):
     @property
     def addresses_to_recheck(self) -> set[str]:
         """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
-        return {self._configured_address(node_id) for node_id in self._ids_with_unconfirmed_address} - {""}
+        return {self.configured_address(node_id) for node_id in self._ids_with_unconfirmed_address} - {""}
 
     def connect_joining_nodes(self, joining_members: dict[int, Member]) -> None:
         """Connect to the joining nodes that are catching up with this leader."""
         if joining_members != self._joining_members:
             self._joining_members = joining_members
             self._have_peers_changed = True
+
+    def open_links(self) -> None:
+        """Allow connections to the other nodes (`copy_check.py`)."""
+        self._have_peers_changed |= not self.are_links_open
+        self.are_links_open = True
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
@@ -204,6 +194,9 @@ class KnownNodes(Collaborator):
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
             self._revert_unconfirmed_addresses(self._ids_with_unconfirmed_address - {core.leader_id})
+        for node_id in [each for each in self._changed_addresses if not self._can_change_address(core, each)]:
+            del self._changed_addresses[node_id]
+            self._have_peers_changed = True
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
         if not self._have_peers_changed and not expired_ids:
             return
@@ -225,11 +218,13 @@ class KnownNodes(Collaborator):
         addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._identity.node_id, None)
         self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
+        for node_id, _ in self.addresses.items() - addresses.items():
+            self.admitted_boots.pop(node_id, None)
         self.addresses = addresses
         newest_configurations = (self.remote_configuration.configuration, self.configuration)
         self.routes.update(addresses.values(), newest_configurations, committed_configuration)
         link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
-        if link_addresses != self._link_addresses:
+        if self.are_links_open and link_addresses != self._link_addresses:
             self._link_addresses = link_addresses
             self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
 
@@ -254,23 +249,30 @@ class KnownNodes(Collaborator):
             or self._public_keys.get(incoming.header.sender) == incoming.public_key
         )
 
-    def admit_message(self, core: Core, incoming: FromPeer, now: int) -> bool:
-        """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
+    def admit_message(
+        self, core: Core, incoming: FromPeer, now: int, admit_boot: Callable[[Core, FromPeer, int], bool]
+    ) -> bool:
+        """Whether a message is addressed to this node and comes from a known node. If so, record the contact.
+
+        `admit_boot` decides on a boot that is not in `admitted_boots`.
+        """
         identity, header, message = self._identity, incoming.header, incoming.message
         if (
             header.cluster_id != identity.cluster_id
             or header.receiver != identity.node_id
             or header.sender not in self.addresses
-            or header.boot_epoch < self._boot_epochs.get(header.sender, 0)
             or header.term > core.term + MAX_TERM_INCREASE
             or (self._joining_node_public_keys is not None and not self.is_authenticated(incoming))
             or (header.sender in self._former_members and not self._should_accept_former_member(core, incoming))
         ):
+            self._counters["peer_messages_refused"] += 1
+            return False
+        is_admitted_boot = self.admitted_boots.get(header.sender) == (header.boot_epoch, header.boot_nonce)
+        if not (is_admitted_boot or admit_boot(core, incoming, now)):
             return False
         self._last_message_at[header.sender] = now
         if not isinstance(message, _ONE_WAY_MESSAGES):
             self._last_two_way_contact_at[header.sender] = now
-        self._boot_epochs[header.sender] = header.boot_epoch
         return True
 
     def _should_accept_former_member(self, core: Core, incoming: FromPeer) -> bool:
@@ -284,11 +286,6 @@ class KnownNodes(Collaborator):
             or committed_configuration.member(sender) is not None
             or (sender == core.leader_id and isinstance(incoming.message, peer.TimeoutNow))
         )
-
-    def newer_boot_epoch(self, header: peer.Header) -> int:
-        """Return the sender's latest known boot epoch if it is later than the message's; otherwise 0."""
-        known_epoch = self._boot_epochs.get(header.sender, 0)
-        return known_epoch if known_epoch > header.boot_epoch else 0
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
@@ -324,16 +321,6 @@ class KnownNodes(Collaborator):
         """Return a member's display name, with its address first."""
         address = self.addresses.get(node_id)
         return f"node {node_id}" if address is None else f"{address} (node {node_id})"
-
-    def describe_cloned_nodes(self, node_id: int) -> str:
-        """Describe the nodes that run as this member on copies of one data directory, and the remedy; empty if none."""
-        addresses = sorted(self._duplicate_addresses.get(node_id, ()))
-        if not addresses:
-            return ""
-        return (
-            f"{' and '.join(addresses)} both run as node {node_id}, on copies of one data directory. Stop one of them, "
-            "and move its data directory away before restarting it"
-        )
 
     def describe_silent_members(self, now: int) -> str:
         """Name the members that have been silent for an election timeout; empty if there are none."""

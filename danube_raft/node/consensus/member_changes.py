@@ -25,6 +25,7 @@ from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejec
 from danube_raft.node.consensus import etcd_members
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
+from danube_raft.node.consensus.peer_boots import PeerBoots
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
@@ -94,13 +95,14 @@ class JoiningNode:
 class MemberChanges(Collaborator):
     """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
 
-    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber) -> None:
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber, boots: PeerBoots) -> None:
         self.non_member_messages = {peer.Join: self._on_peer_join}
         self._state = state
         self._config = state.config
         self._has_cluster_key = state.boot.keys is not None
         self._nodes = nodes
         self._prober = prober
+        self._boots = boots
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
         self.joining_nodes: dict[int, JoiningNode] = {}
@@ -119,21 +121,26 @@ class MemberChanges(Collaborator):
         ):
             return False
         self._state.housekeeping_due_at = now
-        self.on_join(core, header.sender, header.boot_epoch, join, now)
+        if core.configuration.member(header.sender) is None or self._admit_member_join(core, incoming, join, now):
+            self.on_join(core, header.sender, join, now)
         return True
 
-    def on_join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
+    def _admit_member_join(self, core: Core, incoming: FromPeer, join: peer.Join, now: int) -> bool:
+        """Follow a member that has moved. Returns whether the Join comes from that member, and not from a copy."""
+        if not (
+            are_member_addresses(join.raft_addr, join.client_addr)
+            and self._boots.request_address(incoming.header, join.raft_addr, now)
+        ):
+            return False
+        self._nodes.record_reported_address(core, incoming.header.sender, join.raft_addr)
+        return self._boots.admit_boot(core, incoming, now)
+
+    def on_join(self, core: Core, sender: int, join: peer.Join, now: int) -> None:
         """Process a Join from a node that is not yet a member, or from a member whose address has changed."""
         is_only_member = [member.node_id for member in core.configuration.members] == [sender]
         if not (is_only_member or are_member_addresses(join.raft_addr, join.client_addr)):
             return
         existing_member = core.configuration.member(sender)
-        if existing_member is not None and self._nodes.record_reported_address(sender, join.raft_addr, boot_epoch):
-            log.error("%s", self._nodes.describe_cloned_nodes(sender), extra={"fields": {"peer": sender}})
-            if core.role == "leader":
-                # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
-                self._state.send(sender, peer.LaterBoot(boot_epoch + 1))
-                return
         if core.role != "leader" or join.kind not in (VOTER, LEARNER) or not etcd_members.has_valid_attributes(join):
             return
         member = Member(sender, join.kind, join.raft_addr, join.client_addr, join.key)

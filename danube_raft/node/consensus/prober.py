@@ -6,9 +6,9 @@ key, the reply shows only that the node possesses that key; it does not authenti
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from danube_raft.node.boot import Identity
+from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.routes import Routes
 from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
 from danube_raft.wire import peer
@@ -31,22 +31,24 @@ class ProbeResult(NamedTuple):
 class NodeProber:
     """Sends probes, and caches the last reply from each address passed to `poll`."""
 
-    def __init__(self, identity: Identity, outbox: list[tuple[str, Any]], routes: Routes) -> None:
-        self._identity = identity
-        self._outbox = outbox
+    def __init__(self, state: ConsensusState, routes: Routes) -> None:
+        self._state = state
         self._routes = routes
         self._last_probe_time_by_address: dict[str, int] = {}
         self._probe_results_by_address: dict[str, ProbeResult] = {}
 
-    def probe(self, address: str) -> None:
+    def probe(self, address: str, nonce: int = 1) -> None:
         """Probe `address`, and the other addresses of its member."""
         for dial_address in self._routes.list_addresses(address):
-            self.send(dial_address, 0, peer.GetNodeInfo(1))
+            self.send(dial_address, 0, peer.GetNodeInfo(nonce))
+
+    def identify_boot(self, address: str) -> None:
+        """Probe `address` with this boot's nonce, which shows that the reply is not from before this boot."""
+        self.probe(address, self._state.boot_nonce)
 
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
         """Send a message to node `receiver` (0: any) at `address`."""
-        header = peer.Header(self._identity.cluster_id, self._identity.node_id, receiver, 0, self._identity.boot_epoch)
-        self._outbox.append((PROBES, PeerProbe(address, header, message)))
+        self._state.outbox.append((PROBES, PeerProbe(address, self._state.make_header(receiver, 0), message)))
 
     def poll(self, address: str, now: int) -> ProbeResult | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""

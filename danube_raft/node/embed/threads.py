@@ -23,7 +23,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.eintr import SignalSafeContext
-from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
+from danube_raft.errors import DanubeRaftError, DataDirCopied, Fatal, RaftStateLost, Timeout
 from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.embed.log_queue import LogQueue
 from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
@@ -103,6 +103,8 @@ class ThreadedNode:
                     for error in self._errors:
                         if isinstance(error, RaftStateLost) and not data_dir.is_gone():
                             assign_new_id(self._config, data_dir, error.message)
+                        elif isinstance(error, DataDirCopied):
+                            data_dir.mark_as_copy(error.message)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)
         finally:

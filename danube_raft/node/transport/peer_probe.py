@@ -88,7 +88,11 @@ class ProbeSocket:
             if is_ip_address(address):
                 self._send_probe(address, address, frame)
             elif address in self._probes_awaiting_dns:
-                self._probes_awaiting_dns[address] = [*self._probes_awaiting_dns[address], frame][-MAX_QUEUED_PROBES:]
+                frames = self._probes_awaiting_dns[address]
+                frames.append(frame)
+                if len(frames) > MAX_QUEUED_PROBES:
+                    # Like a link, use the last IP address while the resolver is slow.
+                    self._send_probe(address, "", frames.pop(0))
             else:
                 try:
                     resolve_in_background(self._context, address, self.socket)
@@ -104,11 +108,14 @@ class ProbeSocket:
     def _send_probe(self, address: str, ip_address: str, frame: bytes) -> None:
         try:
             for routing_id in self._ensure_connected(address, ip_address):
-                self.socket.send_multipart([routing_id, frame], zmq.NOBLOCK)
-        except zmq.ZMQError as error:
+                # During a key rotation, the full queue of the rejected connection must not block the other.
+                try:
+                    self.socket.send_multipart([routing_id, frame], zmq.NOBLOCK)
+                except zmq.Again:
+                    self._counters[PEER_MESSAGES_UNSENT] += 1
+        except zmq.ZMQError:
             self._counters[PEER_MESSAGES_UNSENT] += 1
-            if not isinstance(error, zmq.Again):
-                self._connections.pop(address, None)
+            self._connections.pop(address, None)
 
     def _ensure_connected(self, address: str, ip_address: str) -> list[bytes]:
         """Return the routing IDs for an address. During a cluster key rotation there are two, and only one connects."""

@@ -62,31 +62,6 @@ def test_address_change_waits_for_first_commit_of_term():
     assert {member.node_id: member.raft_addr for member in members}[3] == NEW_ADDRESS
 
 
-@pytest.mark.parametrize("extra_boots", [0, 1])
-def test_nodes_on_copied_volume_are_logged_by_address(caplog, extra_boots):
-    """The copy was started as often as the original, or once more. Each claims the address back in turn."""
-    node = SteppedConsensus()
-    node.win_election()
-    node.advance_as_leader(100, match=2)
-    node.receive_from_peer(3, peer.Join(VOTER, NEW_ADDRESS, MEMBERS[2].client_addr, ()), boot_epoch=5 + extra_boots)
-    assert "copies" not in caplog.text
-    node.receive_from_peer(3, peer.Join(VOTER, *MEMBERS[2][2:4], ()), boot_epoch=5)
-    (copy_record,) = [record for record in caplog.records if "copies" in record.getMessage()]
-    assert copy_record.getMessage().startswith(
-        f"127.0.0.1:3 and {NEW_ADDRESS} both run as node 3, on copies of one data directory"
-    )
-    # Of two copies with the same boot epoch, one must take a new ID.
-    later_epochs = [message.boot_epoch for _, message in node.pop_peer_messages(peer.LaterBoot)]
-    assert later_epochs == [6]
-    caplog.clear()
-    last_index = node.handler.report(node.now)["last_index"]
-    node.receive_from_peer(3, peer.AppendReply(True, last_index, 0, 0, True), boot_epoch=6)
-    node.receive_from_peer(3, peer.AppendReply(False, last_index, 1, 1, True), boot_epoch=6)
-    assert "lost log entries" in caplog.text
-    assert "on copies of one data directory" in caplog.text
-    assert "disk" not in caplog.text
-
-
 def test_member_changing_address_repeatedly_is_not_logged_as_cloned_node(caplog):
     node = SteppedConsensus()
     node.win_election()

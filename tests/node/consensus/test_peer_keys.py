@@ -298,10 +298,18 @@ def link_address(node, node_id):
     return dict(updates[-1].addresses)[node_id]
 
 
+def find_node_3_at(node, address):
+    """Node 3 responds at `address`, and not at its configured address."""
+    for _ in range(5):
+        node.advance(PROBE_INTERVAL_MS)
+        deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
+    assert link_address(node, 3) == address
+
+
 def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
     """A removed node that is still listed as a seed could pose as any member."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
+    find_node_3_at(node, new_address)
     assert link_address(node, 3) == new_address, "all members may have moved at the same time"
     node.term = 2
     node.receive_from_peer(1, HEARTBEAT)
@@ -310,6 +318,7 @@ def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address
+    node.win_election()
     node.receive_from_peer(3, peer.Join(VOTER, new_address, "127.0.0.1:99", (), KEYED_MEMBERS[2].key))
     node.advance(200)
     assert link_address(node, 3) == new_address, "the member has reported the address itself"
@@ -318,7 +327,7 @@ def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
 def test_reply_from_configured_address_reverts_unconfirmed_address_change(node):
     """The member requests votes, so it is not silent, but that does not validate the address used for it."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
+    find_node_3_at(node, new_address)
     node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
@@ -326,7 +335,7 @@ def test_reply_from_configured_address_reverts_unconfirmed_address_change(node):
 
 
 def test_follower_restores_configured_peer_addresses_once_leader_is_known(node):
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, "127.0.0.1:98")
+    find_node_3_at(node, "127.0.0.1:98")
     node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
     node.term = 2
     node.receive_from_peer(1, HEARTBEAT)
@@ -337,7 +346,7 @@ def test_follower_restores_configured_peer_addresses_once_leader_is_known(node):
 def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
     """If the leader has moved, this node receives the entry with the new address only by replying to that address."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
+    find_node_3_at(node, new_address)
     node.term = 2
     node.receive_from_peer(3, HEARTBEAT)
     node.pop_sent(PeerProbe)
@@ -358,7 +367,17 @@ def test_configuration_in_probe_reply_is_trusted_only_from_members(node):
     full_configuration = pack_configuration(Configuration(KEYED_MEMBERS))
     for address in ("127.0.0.1:98", KEYED_MEMBERS[0].raft_addr):
         info = peer.NodeInfo(
-            1, CLUSTER, address, "127.0.0.1:99", (), True, 1, 1, full_configuration, 9, KEYED_MEMBERS[0].key
+            1,
+            CLUSTER,
+            KEYED_MEMBERS[0].raft_addr,
+            "127.0.0.1:99",
+            (),
+            True,
+            1,
+            1,
+            full_configuration,
+            9,
+            KEYED_MEMBERS[0].key,
         )
         header = peer.Header(CLUSTER, 1, 2, 1, 1)
         node.receive(PROBES, FromPeer((address.encode(),), header, info))

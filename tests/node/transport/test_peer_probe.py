@@ -2,6 +2,8 @@
 
 import socket
 import threading
+from collections import Counter
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -11,9 +13,9 @@ from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, SendFailed, ToPeer
+from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, ToPeer
 from danube_raft.node.start import ensure_cluster, locked_data_dir
-from danube_raft.node.transport.peer_probe import probe_seeds
+from danube_raft.node.transport.peer_probe import MAX_QUEUED_PROBES, ProbeSocket, probe_seeds
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
@@ -163,3 +165,22 @@ def test_probing_seed_node_succeeds_only_with_its_active_cluster_key(tmp_path, k
             stop_event.set()
             seed.join()
     assert replies == ({config_1.raft_listen: info} if key_count == 2 else {})
+
+
+def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monkeypatch):
+    (config,) = make_configs(tmp_path, 1)
+    probe = PeerProbe(config.raft_listen.replace("127.0.0.1", "localhost"), HEADER, peer.GetNodeInfo(1))
+    with (
+        bootstrap_endpoints(config) as endpoints,
+        zmq.Context() as context,
+        closing(ProbeSocket(context, config, Counter())) as probes,
+    ):
+        port = endpoints[PEERS]
+        probes.send([probe])
+        assert probes.socket.poll(WAIT_S * 1000)
+        probes.receive()
+        assert port.socket.poll(WAIT_S * 1000)
+        port.receive()
+        monkeypatch.setattr("danube_raft.node.transport.peer_probe.resolve_in_background", lambda *_: None)
+        probes.send([probe] * (MAX_QUEUED_PROBES + 1))
+        assert port.socket.poll(WAIT_S * 1000)
