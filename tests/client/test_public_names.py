@@ -17,7 +17,8 @@ PUBLIC_NAMES = [
 ]  # fmt: skip
 
 STORE_METHODS = [
-    "add_member", "add_role", "add_user_key", "advance_counter", "allocate_monotonic_id", "auth_status", "close", "compact",
+    "add_member", "add_role", "add_user_key", "advance_counter", "allocate_monotonic_id", "auth_status",
+    "close", "compact",
     "compare_and_swap", "connection", "count", "create_user", "delete", "delete_prefix", "demote_member", "diagnostics",
     "digest", "digest_reports", "disable_auth", "disable_user_copies", "election", "enable_auth",
     "enable_user_copies", "get", "get_bulk", "get_children",
