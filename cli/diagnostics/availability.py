@@ -147,7 +147,9 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
 
 def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     status = node.status
-    if not status.get("leader_id"):
+    if status.get("lost_file"):
+        pass  # this explains the other symptoms, whose advice to restart the node would discard its data
+    elif not status.get("leader_id"):
         yield from _diagnose_leaderless(node, survey)
     elif status.get("serves") is False:
         yield Finding(
@@ -211,6 +213,8 @@ def _diagnose_quorum_loss(
         "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
         f"automatically. {_SEED_ADVICE}. {_SNAPSHOT_ADVICE}"
     )
+    if any(node.status.get("lost_file") for node in survey.nodes):
+        advice = f"keep the nodes that have lost files running, and start any voter that is down. {_SNAPSHOT_ADVICE}"
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
     unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"

@@ -50,7 +50,9 @@ def test_single_node_names_the_cause_and_saves_its_data(tmp_path, pattern):
         assert fetch(host.address, "/livez") == fetch(host.address, "/health?exclude=NOSPACE") == (200, False)
         until(lambda: fetch(health_address, "/ready") == (503, True), "/ready to name the cause")
         until(lambda: any(host.data_dir.glob("run/*")), "the local socket")
-        assert CAUSE in run_cli(host, "doctor").stdout
+        diagnosis = run_cli(host, "doctor").stdout
+        assert CAUSE in diagnosis
+        assert "restart it" not in diagnosis
         assert run_cli(host, "snapshot", "save", str(tmp_path / "saved.snap")).returncode == 0
         file = tmp_path / "saved.db"
         subprocess.run([etcdctl, "--endpoints", host.address, "snapshot", "save", file], check=True, timeout=START_S)

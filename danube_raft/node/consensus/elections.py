@@ -165,6 +165,8 @@ class Elections(Collaborator):
 
     def _explain_step_down(self, core: Core, now: int) -> str:
         """Explain why this node is no longer the leader."""
+        if core.passive:
+            return "files of its data directory were removed"
         fsync_wait_ms = core.oldest_write_age_ms(now)
         if fsync_wait_ms > self._config.election_min_ms:
             return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
