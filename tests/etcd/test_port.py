@@ -144,9 +144,6 @@ class FakeLink:
         self.watch_callbacks = []
         self.requests = []
 
-    def link_for_watch(self):
-        return self
-
     def watch(self, user, op, arguments, on_frame):
         self.watch_callbacks.append(on_frame)
         return len(self.watch_callbacks)

@@ -11,6 +11,7 @@ from ports import free_ports
 from real_node import WAIT_S, RealNode, until
 
 from danube_raft.grpc.frames import PREFACE, FrameType, pack_frame
+from tests.etcd.calls import start_call
 
 
 class LimitedNode(RealNode):
@@ -40,11 +41,13 @@ def open_idle_http2_connection(stack, port):
     ("descriptor_limit", "client_count"),
     [(320, 180), *(pytest.param(1_024, count, marks=pytest.mark.nightly) for count in (600, 1_500))],
 )
-def test_idle_clients_fail_no_backup_or_probe(tmp_path, descriptor_limit, client_count):
+def test_idle_clients_fail_no_backup_probe_or_watch(tmp_path, descriptor_limit, client_count):
     ports = dict(zip(("health_listen", "etcd_listen", "etcd_metrics_listen"), free_ports(3), strict=True))
     addresses = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
     (tmp_path / "backups").mkdir()
-    node = LimitedNode(tmp_path / "data", backup_dir=tmp_path / "backups", backup_ms=1_000, **addresses)
+    node = LimitedNode(
+        tmp_path / "data", backup_dir=tmp_path / "backups", backup_ms=1_000, watches_per_connection_max=1, **addresses
+    )
     node.descriptor_limit = descriptor_limit
     own_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with node, node.store() as store, ExitStack() as stack:
@@ -59,13 +62,18 @@ def test_idle_clients_fail_no_backup_or_probe(tmp_path, descriptor_limit, client
         until(lambda: "connections_max has been reached" in node.log_path.read_text(), "a full client port")
         node.kill_child("etcd")
         until(lambda: node.count_in_log("SERVING") == 2, "a new etcd process")
-        served_count = sum(open_idle_http2_connection(stack, ports["etcd_listen"]) for _ in range(client_count))
-        assert served_count == min(client_count, descriptor_limit - 150)
+        watch_request = {"create_request": {"key": b"/w"}}
+        watches = stack.enter_context(start_call(addresses["etcd_listen"], "Watch/Watch", watch_request))
+        served_count = 1 + sum(open_idle_http2_connection(stack, ports["etcd_listen"]) for _ in range(client_count))
+        assert served_count == min(1 + client_count, descriptor_limit - 150)
         assert all(open_idle_http2_connection(stack, ports["etcd_metrics_listen"]) for _ in range(client_count))
         for _ in range(12):
             stack.enter_context(socket.create_connection(("127.0.0.1", ports["health_listen"]), WAIT_S))
 
         store.put("/a", 1)
+        for _ in range(50):
+            assert watches.receive().keys() - {"header", "watch_id"} == {"created"}
+            watches.send(watch_request)
         backup_count = node.count_in_log("written and verified")
         until(lambda: is_ok(ports["health_listen"], "/ready"), "/ready")
         until(lambda: is_ok(ports["etcd_metrics_listen"], "/readyz"), "/readyz")

@@ -208,17 +208,12 @@ class _Batcher:
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
-    def __init__(
-        self, config: Config, address: str, keys: NodeKeys | None, primary_link: NodeLink | None = None
-    ) -> None:
+    def __init__(self, config: Config, address: str, keys: NodeKeys | None) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
-        """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
+        """Taken from the newest response."""
         self.config, self._address, self._node_keys = config, address, keys
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
-        self._primary_link = primary_link or self
-        self._overflow_link: NodeLink | None = None
-        """An overflow connection for the watches that exceed this connection's limit."""
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._request_ids = itertools.count(1)
@@ -319,7 +314,7 @@ class NodeLink:
             batcher.is_timing = False
             if reply[REPLY_STATUS] == STATUS_OK:
                 was_alone = is_alone and not batcher.pending_ids
-                batcher.window.record_latency(monotonic() - sent_at, self._primary_link.term, was_alone)
+                batcher.window.record_latency(monotonic() - sent_at, self.term, was_alone)
             callback(reply)
 
         batcher.is_timing = True
@@ -370,15 +365,6 @@ class NodeLink:
             self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
             if not queue:
                 del self._send_queues[user]
-
-    def link_for_watch(self) -> NodeLink:
-        """Return a connection with capacity for another watch. The node limits the watches per connection."""
-        link = self
-        while len(link._watches) >= self.config.watches_per_connection_max:
-            if link._overflow_link is None:
-                link._overflow_link = NodeLink(self.config, self._address, self._node_keys, self)
-            link = link._overflow_link
-        return link
 
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
@@ -545,13 +531,10 @@ class NodeLink:
         return True
 
     def _dispatch_replies(self, body: bytes) -> None:
-        primary_link = self._primary_link
         for reply in _decode_replies(body, self._watches):
-            _, request_id, status, primary_link.cluster_id, primary_link.node_id, primary_link.term, revision = reply[
-                :REPLY_RESULT
-            ]
-            if revision > primary_link.revision:  # noqa: PLR1730 -- without a call
-                primary_link.revision = revision
+            _, request_id, status, self.cluster_id, self.node_id, self.term, revision = reply[:REPLY_RESULT]
+            if revision > self.revision:  # noqa: PLR1730 -- without a call
+                self.revision = revision
             self._writes.pending_ids.discard(request_id)
             self._reads.pending_ids.discard(request_id)
             if (status == _OVERLOADED or self._backlog.heaps) and request_id in self._pending_requests:
@@ -608,9 +591,7 @@ class NodeLink:
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
 
     def close(self) -> None:
-        """Close the connection, and those that were opened for more watches."""
-        if self._overflow_link is not None:
-            self._overflow_link.close()
+        """Close the connection."""
         self._timeout_sweep_timer.cancel()
         self._close_socket(self._socket, self._monitor_socket)
         self._context.destroy(linger=0)

@@ -137,7 +137,7 @@ class KvServer(Handler):
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
         )
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
-        self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes)
+        self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
         self.writes = WriteService(replica, self.access, read_queue)
         self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
         quota_service = QuotaService(replica, self.admission, self.writes)

@@ -39,6 +39,7 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.usage import RequestOrigin
+from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
@@ -104,7 +105,9 @@ class _OpenWatch:
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int], host: Host
+    ) -> None:
         self.operations = {
             **route(WatchOp, self._open_watch),
             **route(WatchKeyOp, self._open_watch),
@@ -119,6 +122,7 @@ class WatchService(Service):
         self._read_queue = read_queue
         self._access = access
         self._spare_bytes = spare_bytes
+        self._host = host
         self._config = replica.config
         self._replies = replica.replies
         self._watches = Watches(replica.machine.history)
@@ -188,10 +192,13 @@ class WatchService(Service):
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
         connection_watches = self._watch_keys_by_connection.get(connection, set())
-        if len(connection_watches) >= self._config.watches_per_connection_max:
+        is_from_etcd_port = any(unpack_caller(request.envelope))
+        # The etcd port has its own limit. A client can forge the envelope, but not the Unix socket.
+        if len(connection_watches) >= self._config.watches_per_connection_max and not (
+            is_from_etcd_port and self._host.peer_address(request.descriptor) == UNIX_PEER
+        ):
             raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
         initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
-        is_from_etcd_port = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_events_retained(self._replica.machine.history, event_options, from_revision - 1)

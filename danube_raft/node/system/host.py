@@ -18,6 +18,9 @@ from danube_raft.node.system.descriptors import read_descriptor_limit
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
 
+UNIX_PEER = ("local", 0)
+"""The `peer_address` of a connection to a Unix socket."""
+
 
 class Host(NamedTuple):
     """The kv-server's interface to the host."""
@@ -73,7 +76,7 @@ def peer_address(descriptor: int) -> tuple[str, int]:
             connection.detach()
         if isinstance(address, tuple):
             return str(address[0]).removeprefix("::ffff:"), int(address[1])
-        return "local", 0
+        return UNIX_PEER
     return "", 0
 
 

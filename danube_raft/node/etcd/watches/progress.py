@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, REPLY_STATUS, WireReply
 from danube_raft.wire.limits import MAX_WATCH_POSITIONS
@@ -49,16 +48,16 @@ class _WatchProgressQuery:
 
     def start(self, watches: Iterable[RangeWatch]) -> None:
         """Query the node. If it has none of the watches, nothing is called."""
-        watches_by_link: defaultdict[tuple[NodeLink, bytes], list[RangeWatch]] = defaultdict(list)
+        watches_by_user: defaultdict[bytes, list[RangeWatch]] = defaultdict(list)
         for watch in watches:
             if watch.node_watch_id:
-                watches_by_link[watch.link, watch.user].append(watch)
-        for (link, user), link_watches in watches_by_link.items():
-            for start_index in range(0, len(link_watches), MAX_WATCH_POSITIONS):
-                batch = link_watches[start_index : start_index + MAX_WATCH_POSITIONS]
+                watches_by_user[watch.user].append(watch)
+        for user, user_watches in watches_by_user.items():
+            for start_index in range(0, len(user_watches), MAX_WATCH_POSITIONS):
+                batch = user_watches[start_index : start_index + MAX_WATCH_POSITIONS]
                 query = WatchPositionsOp(watches=tuple([watch.node_watch_id for watch in batch]))
                 self._in_flight_count += 1
-                link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
+                batch[0].link.request(user, query.declaration.name, query, partial(self._receive, batch, query))
 
     def _receive(self, batch: list[RangeWatch], query: WatchPositionsOp, reply: WireReply) -> None:
         self._in_flight_count -= 1

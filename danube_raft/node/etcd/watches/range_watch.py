@@ -102,7 +102,6 @@ class RangeWatch:
         self.id = watch_id
         self.encoded_id = encoding.encode_watch_id(watch_id)
         self.link = stream.client.link
-        """The connection that carries its frames."""
         self.user = stream.client.user
         """The user for which it was last started. The node identifies a watch by its user and its id."""
         self.node_watch_id = 0
@@ -159,7 +158,6 @@ class RangeWatch:
         client = self._stream.client
         operation = self._operation._replace(from_revision=self._next_revision or None)
         self._pending_window_update_bytes = self._store_revision_at_open = 0
-        self.link = client.link.link_for_watch()
         self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
         self.node_watch_id = self.link.watch(self.user, operation.declaration.name, operation, self._receive)
 
