@@ -82,7 +82,7 @@ def _handle_callback_error(loop: asyncio.AbstractEventLoop, context: dict[str, A
 
 def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     """Start a background task. asyncio would report its failure only when it frees the task, at the exit."""
-    task = asyncio.create_task(coroutine, name=coroutine.__name__)
+    task = asyncio.create_task(coroutine)
     task.add_done_callback(_log_task_failure)
     return task
 
@@ -90,7 +90,7 @@ def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 def _log_task_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         exit_if_out_of_memory(error)
-        log.critical("task %s was terminated by %s: %s", task.get_name(), type(error).__name__, error, exc_info=error)
+        log.critical("a background task was terminated by %s: %s", type(error).__name__, error, exc_info=error)
 
 
 async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
