@@ -363,6 +363,10 @@ class DataDir(LockedDir):
             self.read_boot_epoch()
         except Corrupt:
             self._write_json("boot_epoch.json", {"boot_epoch": 0})
+        with self._convert_errors("open it"):
+            has_format_file = exists(self.path / "format.json")
+        if not has_format_file:
+            self._write_json("format.json", {"format": FORMAT})
         # Count the change last, because the retry of an interrupted change is not another data loss.
         new_identity = new_identity._replace(renewed_at=(wall_ms, *recent_id_changes))
         self._save_identity(new_identity, has_bootstrap_record=True)

@@ -210,3 +210,11 @@ def test_interrupted_move_to_quarantine_directory_is_resumed(data_dir, monkeypat
     assert {file.name for file in data_dir.path.iterdir()} == {"lock", "format.json", set_aside.DIR_NAME}
     new_identity = data_dir.load_or_create_identity(secrets.randbelow)
     assert new_identity == SavedIdentity(new_identity.node_id, key=new_identity.key)
+
+
+def test_new_id_replaces_a_removed_format_file(data_dir):
+    (data_dir.path / "format.json").unlink()
+    identity = assign_new_id(data_dir)
+    data_dir.release()
+    data_dir.acquire()
+    assert data_dir.read_identity() == identity
