@@ -229,4 +229,4 @@ class LinkDown(NamedTuple):
 
 
 class OpenPort(NamedTuple):
-    """Sent by a handler to its own port to make it start listening, and again to restore a deleted Unix socket."""
+    """Sent by a handler to its own port to make it start listening, and again to restore removed Unix sockets."""

@@ -5,6 +5,7 @@ import sys
 from contextlib import closing
 from http.client import HTTPConnection
 
+import psutil
 import pytest
 from conversion_hosts import DANUBE_RAFT, Hosts, encode
 from ports import free_ports
@@ -26,6 +27,12 @@ def fetch(address, path):
         connection.request("GET", path)
         response = connection.getresponse()
         return response.status, CAUSE in response.read().decode()
+
+
+def restart_etcd_process(host):
+    (process,) = (child for child in psutil.Process(host.process.pid).children() if child.name() == "dr-etcd")
+    process.kill()
+    until(lambda: host.log.count("serving the etcd API") > 1, "a new etcd process", START_S)
 
 
 def run_cli(host, *arguments):
@@ -64,6 +71,35 @@ def test_single_node_names_the_cause_and_saves_its_data(tmp_path, pattern):
         host.start(*DANUBE_RAFT)
         host.await_serving()
         assert host.read_state()[2:] == data
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_client_port", [False, True])
+@pytest.mark.parametrize("pattern", ["run", "./*"])
+def test_etcd_process_restarts_without_its_sockets(tmp_path, pattern, has_client_port):
+    client_listen = f"127.0.0.1:{free_ports(1)[0]}" if has_client_port else "local"
+    with Hosts(tmp_path, 1) as (host,):
+        host.start(*DANUBE_RAFT, DANUBE_RAFT_CLIENT_LISTEN=client_listen)
+        host.await_log("serving the etcd API")
+        host.put("key", "kept")
+        state = host.read_state()
+        remove(host, pattern)
+        restart_etcd_process(host)
+        assert host.read_state() == state
+        assert "restarting the core processes" not in host.log
+        host.stop()
+        assert not any(host.data_dir.glob("run/*"))
+
+
+@pytest.mark.nightly
+def test_scheduled_backups_continue_from_memory(tmp_path):
+    (backup_dir := tmp_path / "backups").mkdir()
+    with Hosts(tmp_path, 1) as (host,):
+        host.start(*DANUBE_RAFT, DANUBE_RAFT_BACKUP_DIR=str(backup_dir), DANUBE_RAFT_BACKUP_MS="8000")
+        host.await_log("written and verified")
+        remove(host, "./*")
+        until(lambda: "written and verified" in host.log.partition("in memory, because")[2], "a backup", START_S)
+        host.await_log("no leader: this node cannot write its log")
 
 
 @pytest.mark.nightly

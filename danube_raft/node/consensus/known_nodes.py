@@ -404,5 +404,7 @@ class LeaderlessLogger(Collaborator):
         elif now >= self._next_warning_at:
             self._next_warning_at = now + LOG_INTERVAL_MS
             silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
-            reason = f"waiting for {silent_members} to respond" if silent_members else "an election is in progress"
+            reason = "this node cannot write its log" if core.passive else "an election is in progress"
+            if silent_members:
+                reason = f"waiting for {silent_members} to respond"
             log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

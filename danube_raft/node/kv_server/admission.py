@@ -265,7 +265,7 @@ class Admission(Service):
 
     def _on_file_check(self, message: FileCheck, now: int) -> None:  # noqa: ARG002
         self._lost_file = message.lost_file
-        if self._client_port_open_deadline == NEVER and not self._replica.config.has_client_port:
+        if self._client_port_open_deadline == NEVER:
             self._replica.outbox.append((CLIENTS, OpenPort()))
 
     def _on_space_status(self, space_status: SpaceStatus, now: int) -> None:  # noqa: ARG002

@@ -228,6 +228,9 @@ class Supervisor:
 
     def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
         boot_epoch = boot.identity.boot_epoch
+        # The etcd process restarts alone, possibly after the directory was removed.
+        with contextlib.suppress(OSError):
+            Path(RUN_DIR).mkdir(mode=0o700, exist_ok=True)
         ipc_channel = LocalEdge(
             self._context, ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name), True, boot_epoch
         )

@@ -21,7 +21,7 @@ from typing import Any
 import zmq
 
 from danube_raft.config import WILDCARD_HOSTS, Config, split_listen_address
-from danube_raft.config.addresses import local_socket_path
+from danube_raft.config.addresses import RUN_DIR, local_socket_path
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import PortInUse
 from danube_raft.net import (
@@ -198,7 +198,11 @@ class ClientPort:
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
-        self._is_listening = self._was_local_socket_missing = False
+        self._is_listening = False
+        self._is_missing_by_path: dict[Path, bool] = {}
+        self._internal_path = Path(internal_address.removeprefix("ipc://"))
+        self._internal_file_fd: int | None = None
+        """Keeps the internal socket reachable after its name is removed."""
 
     def key_of_connection(self, public_key: str) -> str:
         """Return the key whose permissions a connection has. `public_key` is empty for a connection without CURVE."""
@@ -247,6 +251,7 @@ class ClientPort:
     def _start_listening(self) -> None:
         if self._is_listening:
             self._restore_local_socket(local_socket_path(self._config.data_dir))
+            self._restore_internal_socket()
             return
         self._is_listening = True
         if self.internal_address:
@@ -259,6 +264,10 @@ class ClientPort:
             self.socket.zap_domain = zap_domain
             self.socket.setsockopt(zmq.MAXMSGSIZE, self._config.client_frame_limit_bytes)
             self.socket.sndhwm = self._config.client_queue_max_messages
+        # A temporary socket directory is not restored, because any user could have recreated it.
+        if self._internal_path.parent == Path(RUN_DIR):
+            with suppress(OSError):
+                self._internal_file_fd = os.open(self._internal_path, os.O_PATH)
         if self._config.has_client_port:
             self._tcp_endpoint = listen(self.socket, self._config.client_listen)
         else:
@@ -278,14 +287,26 @@ class ClientPort:
         bind_or_connect(self.socket, url, bind=True)
 
     def _restore_local_socket(self, path: Path) -> None:
-        """Listen again if the socket was missing at the previous call too, so that a running `rm -r` can finish."""
-        is_missing = not os.path.lexists(path)
-        if is_missing and self._was_local_socket_missing:
+        if not self._config.has_client_port and self._is_still_missing(path):
             with suppress(OSError, zmq.ZMQError):
                 path.parent.mkdir(mode=0o700, exist_ok=True)
                 make_private(path.parent)
                 self.socket.bind(ipc_url(self._config.client_listen_endpoint))
-        self._was_local_socket_missing = is_missing
+
+    def _restore_internal_socket(self) -> None:
+        """Link to the removed socket, so that a restarted etcd process can connect.
+
+        Another bind would have to change the queue limit, which libzmq applies to the open connections too.
+        """
+        if self._internal_file_fd is not None and self._is_still_missing(self._internal_path):
+            with suppress(OSError):
+                self._internal_path.symlink_to(f"/proc/{os.getpid()}/fd/{self._internal_file_fd}")
+
+    def _is_still_missing(self, path: Path) -> bool:
+        """Whether the file was missing at the previous call too. The delay lets a running `rm -r` finish."""
+        was_missing = self._is_missing_by_path.get(path, False)
+        is_missing = self._is_missing_by_path[path] = not os.path.lexists(path)
+        return is_missing and was_missing
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
@@ -294,6 +315,9 @@ class ClientPort:
 
     def close(self) -> None:
         self.socket.close()
+        if self._internal_file_fd is not None:
+            os.close(self._internal_file_fd)
+            self._internal_file_fd = None
 
 
 class ConnectionCounter:

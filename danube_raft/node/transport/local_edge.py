@@ -38,6 +38,7 @@ LOCAL_LINGER_MS = 500
 CLOSE_TIMEOUT_S = 1.0
 LOCAL_RECONNECT_INTERVAL_MS = 5
 """A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
+INTERNAL_SOCKET_NAME = "own-clients"
 CONNECTION_LOST_MESSAGE = "lost the connection to another process of this node"
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
@@ -160,7 +161,7 @@ def ipc_address(directory: str, boot_epoch: int) -> EdgeAddress:
 
 def internal_client_address(directory: str) -> str:
     """The client port's address for the node's own processes. It has no boot epoch: they outlive the kv-server."""
-    return f"ipc://{directory}/own-clients"
+    return f"ipc://{directory}/{INTERNAL_SOCKET_NAME}"
 
 
 def inproc_address(name: str) -> EdgeAddress:

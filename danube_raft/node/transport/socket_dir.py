@@ -17,6 +17,7 @@ from pathlib import Path
 
 from danube_raft.config.addresses import LOCAL_SOCKET_NAME
 from danube_raft.errors import ConfigInvalid
+from danube_raft.node.transport.local_edge import INTERNAL_SOCKET_NAME
 from danube_raft.storage.files import convert_os_errors, disk_error, open_own_file
 
 
@@ -25,7 +26,7 @@ def clear_run_dir(run_dir: Path) -> None:
     try:
         run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in run_dir.iterdir():
-            if path.is_socket() or path.name == LOCAL_SOCKET_NAME:
+            if path.name in (LOCAL_SOCKET_NAME, INTERNAL_SOCKET_NAME) or path.is_socket():
                 path.unlink()
     except OSError as error:
         raise disk_error(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None

@@ -3,6 +3,7 @@
 import errno
 import os
 import secrets
+import shutil
 from collections import Counter
 from contextlib import closing
 
@@ -33,7 +34,9 @@ REJECTION_WAIT_MS = 300
 class GuardedPort:
     """A client port with its authenticator, polled as the loop does."""
 
-    def __init__(self, keys, connections_max=0, rejection_status=AUTHENTICATION_FAILURE):
+    def __init__(
+        self, keys, connections_max=0, rejection_status=AUTHENTICATION_FAILURE, internal_address="", **settings
+    ):
         self.known_keys = set()
         self.trusted_keys = set()
         self.counters = Counter()
@@ -48,7 +51,8 @@ class GuardedPort:
             lambda key: key in self.trusted_keys,
         )
         node = None if keys is None else NodeKeys((keys.cluster,), secrets.token_bytes(32))
-        self.port = ClientPort(self.context, Config(client_listen=self.address), self.counters, node)
+        config = Config(**{"client_listen": self.address, **settings})
+        self.port = ClientPort(self.context, config, self.counters, node, internal_address)
         self.port.send([OpenPort()])
         self.clients = []
 
@@ -61,7 +65,7 @@ class GuardedPort:
             client.routing_id = routing_id
         if keys is not None:
             keys.authenticate(client, secret)
-        client.connect(f"tcp://{self.address}")
+        client.connect(self.port.internal_address or f"tcp://{self.address}")
         client.send(b"request")
         return client
 
@@ -207,3 +211,18 @@ def test_descriptor_exhaustion_counts_as_reaching_connection_limit(monkeypatch):
     assert not limit.try_reserve(0)
     monkeypatch.undo()
     assert limit.try_reserve(ConnectionLimit.FD_RECOUNT_INTERVAL_MS)
+
+
+def test_removed_internal_socket_returns_and_authenticates(keys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run").mkdir()
+    settings = {"client_listen": "local", "data_dir": str(tmp_path), "etcd_listen": "127.0.0.1:1"}
+    with closing(GuardedPort(keys, internal_address="ipc://run/own", **settings)) as server:
+        shutil.rmtree("run")
+        server.port.send([OpenPort()])
+        assert not (tmp_path / "run").exists()
+        server.port.send([OpenPort()])
+        secret = secrets.token_bytes(32)
+        server.known_keys = {public_key(secret)}
+        server.connect(keys, secret)
+        assert server.next_request().public_key == public_key(secret)
