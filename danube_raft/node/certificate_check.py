@@ -49,7 +49,7 @@ class CertificateObstacle(NamedTuple):
     is_expired: bool = False
     """A starting node waits for the renewal of its peer certificate, because it reloads the file."""
     is_likely: bool = False
-    """Uncertain, but a healthy etcd is no evidence against it, because etcd has no such rule."""
+    """Uncertain, but a healthy etcd is no evidence against it, because etcd's rules differ. It fails `--check`."""
 
 
 def find_certificate_obstacles(
@@ -110,7 +110,9 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         )
         # A certificate becomes valid by waiting, and the peers have their own clocks.
         is_certain = not is_foreign and error.verify_code != NOT_YET_VALID_CODE
-        yield CertificateObstacle(f": {error.verify_message}", is_certain, error.verify_code == EXPIRED_CODE)
+        # Hosts normally trust the same system CAs, and Go may find an issuer among them where OpenSSL does not.
+        is_likely = is_foreign and not config.raft_ca_file
+        yield CertificateObstacle(f": {error.verify_message}", is_certain, error.verify_code == EXPIRED_CODE, is_likely)
         if is_foreign and config.raft_ca_file != path:
             # The peers may trust a CA that this node does not. The other faults would remain.
             yield from _list_peer_faults(replace(config, raft_ca_file=path), path, is_listener)

@@ -32,6 +32,10 @@ KNOWN_SETUPS = {
     "second-ip": (SWAPPED, complete_setup(peer_tls="CA", host_ip="second", peer_trust="system CAs")),
     "second-ip-source": (SWAPPED, complete_setup(peer_tls="CA", host_ip="second as the source")),
     "second-ip-client": (REFUSED, complete_setup(peer_tls="client certificate for the IP", host_ip="second")),
+    "system-cas": (
+        REFUSED,
+        complete_setup(peer_tls="CA", peer_trust="system CAs", peer_certificate="two CAs with one subject"),
+    ),
     "open-files": (SWAPPED, complete_setup(open_files=1_024, size=1)),
     "wal-dir": (SWAPPED, complete_setup(layout="WAL directory", history="restored", initial_flags="removed")),
 }

@@ -12,6 +12,7 @@ import pytest
 from etcd_files import extract_real_file
 from etcd_raft_model import ClusterModel
 from other_user import as_user, needs_root, public_directory
+from peer_ca import PeerCa
 from ports import free_ports
 
 from danube_raft.config import MIB, Config
@@ -134,3 +135,11 @@ def test_check_names_the_disk_of_the_log_and_another_disk_of_the_wal(tmp_path):
         findings = check(tmp_path, etcd_wal_dir=str(wal_dir))
         assert any(fact.startswith(f"log: {tmp_path}/member/danube-raft/log, on ") for fact in findings.facts)
         assert sum("(mounted at /proc), but the node will fsync" in each for each in findings.warnings) == warning_count
+
+
+def test_peer_certificate_needs_a_system_ca_without_a_ca_file(tmp_path, monkeypatch):
+    settings = PeerCa(tmp_path / "ca").issue("node") | {"seed_nodes": ("127.0.0.1:1", "127.0.0.1:2")}
+    ca_file = settings.pop("raft_ca_file")
+    assert any("add its CA to raft_ca_file" in each for each in check(tmp_path / "data", **settings).obstacles)
+    monkeypatch.setenv("SSL_CERT_FILE", ca_file)
+    assert check(tmp_path / "data", **settings).obstacles == []

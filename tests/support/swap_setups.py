@@ -136,6 +136,8 @@ def list_obstacles(setup):
     for side in ("peer", "client"):
         if pattern := CERTIFICATE_OBSTACLES.get(kind := setup[f"{side}_certificate"]):
             obstacles[f"{side} certificate: {kind}"] = rf"/{side}s/.*{pattern}"
+    if setup["peer_trust"] == "system CAs" and "subject" in (kind := setup["peer_certificate"]):
+        obstacles[f"system CAs: {kind}"] = "/peers/.*add its CA to raft_ca_file"
     if setup["peer_tls"] in ("auto", "one plaintext member") and setup["extra"] in ("TLS 1.3", "cipher suite"):
         obstacles[f"peer auto-TLS with {setup['extra']}"] = "raft_auto_tls uses an anonymous cipher suite"
     if (setup["peer_tls"], setup["host_ip"], setup["peer_trust"]) == (

@@ -10,6 +10,7 @@ This file is the script that `run_in_namespaces` runs. It reads `setups.json`, a
 import json
 import os
 import re
+import select
 import shutil
 import socket
 import subprocess
@@ -94,10 +95,10 @@ class Trial:
             exit_codes.append(member.process.wait(WAIT_S))
         return exit_codes
 
-    def _call(self, member, *arguments, text="", attempt_count=3):
+    def _call(self, member, *arguments, text=""):
         """Run etcdctl, and return its response. A request is retried, because a busy machine causes elections."""
         command = [etcd_program("3.7", "etcdctl"), f"--endpoints={member.client_url}", *self._client_flags, "-w=json"]
-        for _ in range(attempt_count):
+        for _ in range(3):
             result = subprocess.run(
                 [*command, *arguments], input=text, capture_output=True, text=True, timeout=WAIT_S, check=False
             )
@@ -170,8 +171,14 @@ class Trial:
             member = self.members[0]
             with ExitStack() as stack:
                 for _ in range(limit - UNUSED_DESCRIPTORS):
-                    stack.enter_context(socket.create_connection((member.ip, member.client_port), WAIT_S))
-                self._call(member, "get", "key", "--consistency=s", attempt_count=1)
+                    client = stack.enter_context(socket.create_connection((member.ip, member.client_port), WAIT_S))
+                self._call(
+                    member, "get", "key", "--consistency=s", f"--dial-timeout={WAIT_S}s", f"--command-timeout={WAIT_S}s"
+                )
+                # The read also succeeds once idle connections have timed out, so check the newest one.
+                poller = select.poll()
+                poller.register(client, select.POLLRDHUP)
+                assert not poller.poll(0), f"{member.name} has turned a client away"
 
     def _restore(self, member, flags):
         shutil.rmtree(member.data_dir)
