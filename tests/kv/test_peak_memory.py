@@ -77,6 +77,13 @@ def test_costly_store_stays_within_the_sizing_rule(steps, name, seed):
     check_steps(steps, COSTLY_SHAPES[name], seed)
 
 
+@pytest.mark.parametrize("name", ["ttls", "small leases"])
+def test_leases_do_not_use_the_delete_reserve(steps, name):
+    steps.fill(COSTLY_SHAPES[name], CAPACITY_BYTES // 2)
+    allocated_bytes, _ = tracemalloc.get_traced_memory()
+    assert allocated_bytes <= steps.machine.memory_bytes - steps.machine.delete_reserve_bytes
+
+
 def measure_growth_per_key(key_count, *steps):
     before_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.reset_peak()

@@ -63,9 +63,8 @@ class FullNode(RealNode):
 
     def take_snapshot(self):
         with self.store(timeout_ms=1_000 * STEP_TIMEOUT_S) as store:
-            index = store.status(self.endpoint)["applied_index"]
-            store.snapshot_take()
-            until(lambda: store.status(self.endpoint)["snapshot_index"] >= index, "a snapshot", STEP_TIMEOUT_S)
+            index, _ = store.snapshot_take()
+            until(lambda: store.snapshot_take(index)[1], "a snapshot", STEP_TIMEOUT_S)
 
     def crash_and_restart(self):
         self.kill_all()
