@@ -54,8 +54,6 @@ MAX_EVENTS_PER_FANOUT = 10_000
 MAX_PENDING_EVENTS = 22_000
 """Maximum pending events of a group: more than a frame of the default size holds. Its watches read the rest from the
 history, so a large revision is never copied for each group."""
-_MAX_FRAME_BYTES = 16 << 20
-"""The highest value of the setting `watch_frame_max_bytes`."""
 MIN_WORK_UNITS_PER_CURSOR = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
 LARGE_EVENT_BYTES = 4 << 20
@@ -132,12 +130,13 @@ class Watches:
         return len(self._watches)
 
     def detach(self) -> None:
-        """Take what the watches need from the history, which may then be released. `attach` must follow."""
+        """Drop all references into the history, which may then be released. `attach` must follow."""
         self._distribute_events()
         for group in self._pending_groups:
-            # The first event that does not fit serves as the cursor. Later ones would only keep old values in memory.
-            event_count, _ = count_events_fitting_frame(group.pending_events, _MAX_FRAME_BYTES)
-            del group.pending_events[event_count + 1 :]
+            # Pending events would keep the old values in memory, so the watches read them from the next history.
+            self._move_to_cursor(list(group.synced_watches), (event_revision(group.pending_events[0]), 0))
+            group.pending_events = []
+        self._pending_groups = {}
         self.index = EventIndex(self._history)
 
     def attach(self, history: History) -> None:

@@ -33,7 +33,7 @@ def check_steps(directory, shape):
         assert node.status()["keys"] == key_count
         event_count = measure("delete", node.delete_all_under_watch)
         assert event_count in (key_count, None)
-        measure("replay", node.crash_and_restart)
+        measure("restart", node.crash_and_restart)
         measure("compact", node.await_room)
         assert node.status()["keys"] == 1
     print(f"\n{shape}: {key_count} keys, {event_count} events; peaks in MiB of {LIMIT_MIB}: {peaks_mib}")
