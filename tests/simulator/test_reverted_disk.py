@@ -5,7 +5,8 @@ from collections import Counter
 import pytest
 
 from tests.simulator.checks.facts import Violation
-from tests.simulator.reverted_disk import EFFECTS, RevertedDiskSimulation
+from tests.simulator.reverted_disk import EFFECTS, HISTORY_CONFLICT_REASON, RevertedDiskSimulation
+from tests.simulator.schedule import SECOND
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -46,5 +47,23 @@ def test_simulation_detects_divergence_if_log_conflict_check_is_disabled(monkeyp
 def test_quorum_loss_during_a_replacement_ends_the_scenario():
     """Two of five nodes exit while the reverted node's new ID replaces its old one, so the old voters lack a quorum."""
     simulation = RevertedDiskSimulation(680202)
-    simulation.run()
-    assert simulation.effects["history_conflicts"] == 2
+    fleet = simulation._fleet
+    nodes = list(fleet.started_nodes)
+    assert len(nodes) == 5
+    simulation._start_nodes(nodes)
+    simulation._wait_for("the cluster to start", simulation._is_converged)
+    reverted_node, *conflicting_nodes = [node for node in nodes if node.role.role != "leader"][:3]
+    reverted_node.stop_permanently("Raft state lost")
+    new_node = fleet.assign_new_id(reverted_node)
+    new_node.boot()
+    while not any(node.configuration.outgoing for node in nodes):
+        assert simulation.schedule.now < 60 * SECOND
+        simulation.schedule.run_until(simulation.schedule.now + 50)
+    for node in conflicting_nodes:
+        node.stop_permanently(HISTORY_CONFLICT_REASON)
+    simulation._run_for(3 * SECOND)
+    assert new_node.is_ready
+    assert new_node.role.is_member
+    assert not any(node.role.role == "leader" for node in fleet.active_nodes)
+    simulation._replace_stopped_nodes()
+    assert len(fleet.active_nodes) == 3
