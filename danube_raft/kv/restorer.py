@@ -123,6 +123,8 @@ class _Sections:
         expect(len(header.counts) == section_count(header.feature_level), f"it has {len(header.counts)} sections")
         self._report_percent = report_progress
         self._read_item_count = 0
+        self._next_section: int
+        self._next_block: Any
         self._decode_next_block()
 
     def _decode_next_block(self) -> None:
