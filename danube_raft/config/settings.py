@@ -125,7 +125,7 @@ class Config:
         doc="Convert the data of a stopped etcd member in `data_dir`, together with the nodes that replace the other "
             "members. If false, a new node rejects a directory that holds etcd's data.")
     etcd_wal_dir: str = setting(BOOTSTRAP, "",
-        doc="etcd's `--wal-dir`, in which `convert_etcd_data` reads etcd's WAL and keeps etcd from starting. If empty, "
+        doc="Directory of etcd's WAL (`--wal-dir`), which `convert_etcd_data` reads and fences. If empty, it is "
             "`member/wal` in `data_dir`. The node's own log is always in `data_dir`.")
     cluster_key_file: str = setting(SECURITY, "",
         doc="File that contains the cluster key, which must be the same on every node. Generate it with `danube-raft "

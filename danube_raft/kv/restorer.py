@@ -116,6 +116,9 @@ def _raise_unsupported_format(format_version: int) -> None:
 class _Sections:
     """Decodes blocks on demand. Each section must be read to its end, in the order of the snapshot."""
 
+    _next_section: int
+    _next_block: Any
+
     def __init__(self, chunks: Iterable[bytes], report_progress: Callable[[int], None]) -> None:
         self._objects: Iterator[Any] = map(itemgetter(0), decode_objects(chunks))
         self.header = header = SnapshotHeader(*next(self._objects, ()))

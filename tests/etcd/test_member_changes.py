@@ -184,6 +184,6 @@ def retry_until_known(address, method, request):
     def attempt():
         response = call(address, method, request)
         assert "code" not in response or response["code"] == Status.UNAVAILABLE, response
-        return "code" not in response and response
+        return "code" not in response and [response]  # the response of MoveLeader is empty
 
-    return until(attempt, method, START_S)
+    return until(attempt, method, START_S)[0]

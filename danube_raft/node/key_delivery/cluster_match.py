@@ -15,8 +15,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import zmq
-
 from danube_raft.config import Config, is_address, is_loopback, normalize_address, normalize_addresses
 from danube_raft.net import has_valid_host, parse_host
 from danube_raft.node.transport.peer_probe import MAX_CONNECTED_ADDRESSES, probe_seeds
@@ -53,7 +51,7 @@ def describe_cluster_mismatch(
     try:
         if probe_seeds(config, keys, PROBE_TIMEOUT_MS, needs_all=False):
             return ""
-    except zmq.ZMQError as error:
+    except OSError as error:
         return f"the recipient's seed nodes cannot be probed: {error}"
     return (
         f"the recipient seems to wait for another cluster, because none of its nodes ({','.join(addresses)}) responds "

@@ -9,6 +9,7 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any
 
 import zmq
@@ -144,21 +145,30 @@ class ProbeSocket:
 def probe_seeds(
     config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int, *, needs_all: bool = True
 ) -> dict[str, peer.NodeInfo]:
-    """Probe all seeds concurrently. Returns by address the replies that arrive in time, or only the first."""
+    """Probe all seeds concurrently. Returns by address the replies that arrive in time, or only the first.
+
+    Raises OSError if a socket cannot be opened.
+    """
     reply_count = len(config.seed_nodes if needs_all else config.seed_nodes[:1])
-    context = open_context()
-    probe_socket = ProbeSocket(context, config, Counter(), cluster_keys)
-    replies: dict[str, peer.NodeInfo] = {}
     try:
-        header = peer.Header(0, 0, 0, 0, 0)
-        probe_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
-        deadline = time.monotonic() + wait_ms / 1000
-        while len(replies) < reply_count and (remaining_s := deadline - time.monotonic()) > 0:
-            probe_socket.socket.poll(int(remaining_s * 1000) + 1)
-            for reply in probe_socket.receive() or ():
-                if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):
-                    replies[reply.envelope[0].decode()] = reply.message
-    finally:
-        probe_socket.close()
-        close_context(context)
+        context = open_context()
+        try:
+            with closing(ProbeSocket(context, config, Counter(), cluster_keys)) as probe_socket:
+                header = peer.Header(0, 0, 0, 0, 0)
+                probe_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
+                return _collect_replies(probe_socket, reply_count, wait_ms)
+        finally:
+            close_context(context)
+    except zmq.ZMQError as error:
+        raise OSError(error.errno, error.strerror) from None
+
+
+def _collect_replies(probe_socket: ProbeSocket, reply_count: int, wait_ms: int) -> dict[str, peer.NodeInfo]:
+    replies: dict[str, peer.NodeInfo] = {}
+    deadline = time.monotonic() + wait_ms / 1000
+    while len(replies) < reply_count and (remaining_s := deadline - time.monotonic()) > 0:
+        probe_socket.socket.poll(int(remaining_s * 1000) + 1)
+        for reply in probe_socket.receive() or ():
+            if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):
+                replies[reply.envelope[0].decode()] = reply.message
     return replies
