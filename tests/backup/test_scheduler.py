@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from real_node import until
 
+from danube_raft.backup.catalog import backup_name
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, Overloaded
 from danube_raft.node.supervisor import backups
@@ -40,6 +41,16 @@ def test_members_without_lease_start_in_different_seconds(monkeypatch, error_typ
         scheduler._closing = SimpleNamespace(wait=lambda delay_s: setattr(clock, "now", clock.now + delay_s))
         scheduler._back_up_if_due()
     assert start_times == [9_000_002, 9_000_000, 9_000_001]
+
+
+def test_failed_backup_is_retried_under_another_name(monkeypatch):
+    def fail(*_):
+        raise Overloaded
+
+    monkeypatch.setattr(backups.BackupScheduler, "_run", lambda _: None)
+    monkeypatch.setattr(backups.BackupScheduler, "_call_worker", fail)
+    scheduler = backups.BackupScheduler(Config(backup_dir=".", backup_ms=1_000), SimpleNamespace(backup={}))
+    assert backup_name(1, 9_000_000 + scheduler._back_up_if_due()) != backup_name(1, 9_000_000)
 
 
 def test_unexpected_exception_is_reported_and_retried(monkeypatch, caplog):

@@ -133,7 +133,8 @@ class BackupScheduler:
         """Report a failure in the status and the metrics. Returns the delay in seconds until the retry."""
         self._worker.close()
         self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=message)
-        return min(RETRY_DELAY_S, self._interval_s / 4)
+        # A name has whole seconds. An earlier retry would replace the leftover, and could leave a copy of it.
+        return min(RETRY_DELAY_S, max(1.0, self._interval_s / 4))
 
     def _seconds_until_due(self) -> float:
         """List the backups, and return the time until the next backup is due; 0 if it is due."""
