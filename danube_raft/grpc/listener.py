@@ -20,6 +20,8 @@ from danube_raft.log_rate_limiter import LogRateLimiter
 
 LISTEN_BACKLOG = 1_024
 """Connections that the kernel queues until they are accepted."""
+MAX_ACCEPTS_PER_ITERATION = 64
+"""A TLS connection takes milliseconds to set up, so a whole backlog at once would stall the other clients."""
 ACCEPT_RETRY_DELAY_S = 1.0
 """Pause after `accept` has failed, for example without free file descriptors."""
 TLS_HANDSHAKE_RECORD = b"\x16"
@@ -79,7 +81,7 @@ class Listener:
             self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(LISTEN_BACKLOG):
+        for _ in range(MAX_ACCEPTS_PER_ITERATION):
             try:
                 connection, peer = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -98,9 +100,8 @@ class Listener:
 
     async def _open_connection(self, connection: socket.socket, peer: Any, protocol: asyncio.Protocol) -> None:
         try:
-            context = self._get_tls_context()
-            if context is not None and self._allows_plaintext:
-                context = self._get_tls_context() if await self._has_sent_tls_record(connection) else None
+            is_plaintext = self._allows_plaintext and not await self._has_sent_tls_record(connection)
+            context = None if is_plaintext else self._get_tls_context()
             await self._loop.connect_accepted_socket(
                 lambda: protocol,
                 connection,
