@@ -28,5 +28,5 @@ async def test_burst_of_connections_is_set_up_over_several_iterations(monkeypatc
         async with asyncio.timeout(30):
             while len(closed_protocols) < 20:
                 context_counts.append(0)
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # noqa: TID251 - one event-loop iteration
     assert (max(context_counts), sum(context_counts)) == (4, 20)

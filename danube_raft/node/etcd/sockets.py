@@ -50,7 +50,7 @@ async def listen_on_urls(
             await port.listen(
                 bound_socket,
                 get_tls_context if uses_tls else lambda: None,
-                allows_plaintext=not all(url.uses_tls for url in urls),
+                allows_plaintext={url.uses_tls for url in urls} == {False, True},
                 serve=serve,
                 is_local=urls[0].is_local,
             )
