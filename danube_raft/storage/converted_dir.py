@@ -160,10 +160,10 @@ class ConvertedDir(DataDir):
         with convert_os_errors(self.wal_dir, "read"):
             is_fenced, has_wal = is_directory(fence_path), etcd_fence.has_wal_segments(self.wal_dir)
         with self._convert_errors("open it"):
-            if has_wal and not is_fenced and self.is_new_member():
+            if has_wal and self.is_new_member():
                 raise ConfigInvalid(
                     f"{self.wal_dir} holds a WAL of etcd, but {self.path} holds no data: check the data directory and "
-                    f"its volume. For a node that joins a cluster, or for an empty store, run `rm {wal}/*.wal`"
+                    f"its volume. For a node that joins a cluster, or for an empty store, run `rm -r {wal}/*.wal`"
                 )
             if not is_fenced and self._is_interrupted():
                 raise ConfigInvalid(

@@ -98,6 +98,13 @@ def test_random_operator_actions_match_the_model(node, seed):
         assert (wal_dir / FENCE_SEGMENT).is_dir()
 
 
+def test_lost_data_volume_is_rejected_after_the_conversion(node):
+    assert node.serve() == b"current"
+    shutil.rmtree(node.member_dir)
+    follow_remedy(node, "holds no data")
+    assert node.serve() == b""
+
+
 def test_wal_is_read_from_wal_dir_and_never_from_an_old_copy(tmp_path):
     model, member_dir, wal_dir = ClusterModel(1), tmp_path / "member", tmp_path / "disk"
     model.run(200)
