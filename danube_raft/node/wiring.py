@@ -104,8 +104,9 @@ def build_handler(
         if keys is not None:
             endpoints[AUTHENTICATOR] = Authenticator(listener_zmq_context, counters, consensus.is_known_key)
         endpoints[PEERS] = PeerPort(listener_zmq_context, boot.config, counters, keys)
-        endpoints[LINKS] = PeerLinks(context, counters, keys)
-        endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
+        links = endpoints[LINKS] = PeerLinks(context, counters, keys)
+        cluster_keys = keys.cluster if keys else ()
+        endpoints[PROBES] = ProbeSocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
         return consensus
     handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)

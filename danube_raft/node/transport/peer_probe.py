@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -39,6 +39,9 @@ class ProbeSocket:
 
     It keeps connections to the last `MAX_CONNECTED_ADDRESSES` addresses. Each connection has a unique number, because
     an address may lead to a different node next time. Name resolution results arrive on the same socket.
+
+    If a link is connected to the address, probes use the link's IP address (`find_link_ip`). A member is admitted only
+    after a probe, which must therefore work whenever the link does: without DNS, and if each lookup has another result.
     """
 
     def __init__(
@@ -47,10 +50,12 @@ class ProbeSocket:
         config: Config,
         counters: Counter[str],
         cluster_keys: tuple[ClusterKey, ...] = (),
+        find_link_ip: Callable[[str], str] = lambda _: "",
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         self._context = context
         self._cluster_keys = cluster_keys
+        self._find_link_ip = find_link_ip
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
         self.socket.sndhwm = MAX_QUEUED_PROBES
@@ -75,7 +80,7 @@ class ProbeSocket:
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
             address, ip_address = frames[1].decode(), last_frame.bytes.decode()
             for frame in self._probes_awaiting_dns.pop(address, ()):
-                self._send_probe(address, ip_address, frame)
+                self._send_probe(address, self._find_link_ip(address) or ip_address, frame)
             return ()
         frames[0] = frames[0].partition(_ROUTING_ID_SEPARATOR)[0]
         return unpack_peer_message((frames, public_key, last_frame), 1, self._counters) or (
@@ -88,6 +93,8 @@ class ProbeSocket:
             frame = peer.pack(header, message)
             if is_ip_address(address):
                 self._send_probe(address, address, frame)
+            elif link_ip_address := self._find_link_ip(address):
+                self._send_probe(address, link_ip_address, frame)
             elif address in self._probes_awaiting_dns:
                 frames = self._probes_awaiting_dns[address]
                 frames.append(frame)

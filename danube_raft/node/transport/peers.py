@@ -243,6 +243,19 @@ class PeerLinks:
                 self._unchunked_ids = message.node_ids
         return send_failures
 
+    def find_connected_ip(self, address: str) -> str:
+        """Return the resolved address to which a link for `address` is connected; empty if there is none.
+
+        This also re-resolves the name, because a node that waits for a probe may send nothing over its links.
+        """
+        if ip_address := self._connected_ip(address):
+            self._resolve(address)
+        return ip_address
+
+    def _connected_ip(self, address: str) -> str:
+        links = [link for link in self._links.values() if link.address == address and not link.is_down]
+        return links[0].ip_address if links else ""
+
     def close(self) -> None:
         """Close all connections and drop their queued messages."""
         self._set_peers(SetPeers(()))
@@ -275,8 +288,7 @@ class PeerLinks:
     def _resolve(self, address: str, delay_ms: int = 0) -> None:
         if address in self._resolving_addresses or is_ip_address(address):
             return
-        links = [link for link in self._links.values() if link.address == address and not link.is_down]
-        preferred_address = links[0].ip_address if links else ""
+        preferred_address = self._connected_ip(address)
         try:
             resolve_in_background(self._context, address, self.socket, delay_ms / 1000, preferred_address)
         except ValueError as error:

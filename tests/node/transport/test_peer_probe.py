@@ -9,14 +9,16 @@ from dataclasses import replace
 import pytest
 import zmq
 from cluster_keys import ClusterKeys
+from fake_resolver import FakeResolver
 from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, ToPeer
+from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, SetPeers, ToPeer
 from danube_raft.node.start import ensure_cluster, locked_data_dir
+from danube_raft.node.transport.local_edge import open_context
 from danube_raft.node.transport.peer_probe import MAX_QUEUED_PROBES, ProbeSocket, probe_seeds
-from danube_raft.node.transport.peers import bootstrap_endpoints
+from danube_raft.node.transport.peers import PeerLinks, bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import BootstrapRecord
@@ -184,3 +186,24 @@ def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monke
         monkeypatch.setattr("danube_raft.node.transport.peer_probe.resolve_in_background", lambda *_: None)
         probes.send([probe] * (MAX_QUEUED_PROBES + 1))
         assert port.socket.poll(WAIT_S * 1000)
+
+
+@pytest.mark.parametrize("later_ips", [[], ["127.0.0.2"]], ids=["DNS outage", "other result"])
+def test_probe_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypatch, later_ips):
+    (config,) = make_configs(tmp_path, 1)
+    resolver, address = FakeResolver(monkeypatch), config.raft_listen.replace("127.0.0.1", "member")
+    resolver.addresses["member"] = ["127.0.0.1"]
+    with (
+        bootstrap_endpoints(config) as endpoints,
+        open_context() as context,
+        closing(PeerLinks(context, Counter())) as links,
+        closing(ProbeSocket(context, config, Counter(), (), links.find_connected_ip)) as probes,
+    ):
+        links.send([SetPeers(((2, address),))])
+        assert links.socket.poll(WAIT_S * 1000)
+        links.receive()
+        assert links._links[2].control.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
+        resolver.addresses["member"] = later_ips
+        probes.send([PeerProbe(address, HEADER, peer.GetNodeInfo(1))])
+        assert zmq.select([endpoints[PEERS].socket, probes.socket], [], [], WAIT_S)[0] == [endpoints[PEERS].socket]
+        assert links.socket.poll(WAIT_S * 1000), "an idle link must not keep probes at an outdated IP address"
