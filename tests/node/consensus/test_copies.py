@@ -1,13 +1,13 @@
 """How a member treats a second node with another member's ID, and how a node finds that it is the copy."""
 
 import pytest
-from stepped_consensus import CLUSTER, MEMBERS, SteppedConsensus
+from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import DataDirCopied
 from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import VOTER, Configuration, pack_configuration
+from danube_raft.wire.entry import VOTER, Configuration, MemberChangeRecord, pack_configuration
 
 _, OWN_ADDRESS, ADDRESS_3, OTHER_ADDRESS = (member.raft_addr for member in MEMBERS)
 ORIGINAL = {"boot_epoch": 5, "boot_nonce": 1}
@@ -153,3 +153,15 @@ def test_node_at_a_reported_address_prevails_only_with_a_leader(node):
     find_duplicate(0)
     with pytest.raises(DataDirCopied):
         find_duplicate(3)
+
+
+def test_leader_of_copies_finds_its_original_through_a_silent_member():
+    move = MemberChangeRecord(5, "moved", 2, OWN_ADDRESS, f"it was {OTHER_ADDRESS}")
+    configuration = pack_configuration(Configuration(MEMBERS[:3], history=(move,)))
+    node = SteppedConsensus(recovered=FIRST_ENTRY_ONLY._replace(configurations=((1, configuration),)))
+    node.win_election()
+    node.advance_as_leader(3_000, match=2)
+    originals = (MEMBERS[0], MEMBERS[1]._replace(raft_addr=OTHER_ADDRESS), MEMBERS[2])
+    respond(node, ADDRESS_3, 3, ORIGINAL, configuration=pack_configuration(Configuration(originals)))
+    with pytest.raises(DataDirCopied):
+        respond(node, OTHER_ADDRESS, 2, ORIGINAL, leader_id=3)

@@ -271,6 +271,8 @@ def test_member_follows_its_updated_url_once_it_listens_there():
         assert stored_addresses() == (f"host{host}:2380", (peer_url(host),))
     node.log.close()
     node.boot()
+    node.settle()
+    assert node.consensus._discovery._address == "host8:2380", "the move needs no second probe"
     cluster.advance(6_000)
     assert stored_addresses() == ("host8:2380", (peer_url(8),))
 
