@@ -295,7 +295,8 @@ class DataDirCopied(ConfigInvalid):
         return cls(
             f"this node and the member at {address} run on copies of one data directory, as node {node_id}. "
             "The member keeps its ID, so this node is exiting. To add this host to the cluster, start it with an empty "
-            "data directory. To use the copy as a separate cluster, run `danube-raft node recover` on it"
+            "data directory. To use the copy as a separate cluster, remove the members from its seed nodes, and run "
+            "`danube-raft node recover` on it"
         )
 
 

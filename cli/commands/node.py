@@ -255,7 +255,8 @@ def _reject_if_cluster_has_leader(config: Config) -> None:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
                 "cluster, move its data directory away and start the node, which logs the command that adds it. To "
-                "replace that cluster with this state, stop all its nodes first"
+                "create a separate cluster, remove the members of that cluster from seed_nodes. To replace that "
+                "cluster with this state, stop all its nodes first"
             )
 
 

@@ -76,7 +76,8 @@ class MemorySnapshot(Service):
             self._record_failure(str(error), now)
             return
         log.info(
-            "taking a client's snapshot at index %d in memory, because the disk cannot hold it", machine.applied_index
+            "taking a client's snapshot at index %d in memory, because it cannot be written to disk",
+            machine.applied_index,
         )
         steps = write_snapshot(
             SnapshotFiles(self._store(), self._replica.counters), machine.applied_index, machine.applied_term
