@@ -35,3 +35,11 @@ def test_feature_level_rises_although_slow_digests_time_out():
     simulation = Simulation(options)
     simulation.run()
     assert {node.machine.feature_level for node in simulation.members} == {FEATURE_LEVEL}
+
+
+@pytest.mark.nightly
+def test_feature_level_rises_although_digests_outlast_their_interval():
+    """With this seed and a fixed interval, one of seven nodes skips each digest."""
+    simulation = Simulation(Options(72))
+    simulation.run()
+    assert {node.machine.feature_level for node in simulation.members} == {FEATURE_LEVEL}
