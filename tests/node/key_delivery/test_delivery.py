@@ -173,10 +173,13 @@ def test_either_end_keeps_the_key_from_another_cluster(
     monkeypatch.setattr(old_end, "describe_cluster_mismatch", lambda *_, **__: "")
     with (
         waiting_node(tmp_path, certificates[name], [f"127.0.0.1:{member[0]}"], cluster_id) as (address, keys),
-        sending_node(certificates[name], address),
+        sending_node(certificates[name], address) as key_sender,
     ):
         cause = "belongs to cluster 8" if cluster_id else "seems to wait for another cluster"
         until(lambda: keys.done() or cause in caplog.text, "the outcome")
+        # The log line precedes the reply, so only a complete exchange shows that the node still waits.
+        assert cause in key_sender._deliver(address) + caplog.text
+        assert not logged(caplog, "delivered the cluster key")
     assert keys.result() == ()
 
 
