@@ -50,8 +50,6 @@ from danube_raft.wire.cluster_operations import (
 from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.status import KvStatus
 
-BACKOFF_STEP_MS = 100
-MAX_BACKOFF_MS = 10_000
 NO_VERDICT = Verdict(has_majority=False, is_majority_possible=True, has_mismatch=False, diverged=())
 
 log = logging.getLogger("danube_raft.kv_server")
@@ -101,8 +99,6 @@ class DigestService(Service):
         """Log index of the state that is being hashed, or was hashed last."""
         self._comparable_digest_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
         """Indexes of the digests that were requested while this process was serving."""
-        self._backoff_ms = 0
-        """Added to the interval until the feature level has risen."""
         self._last_digest_request_at = 0
         """Time at which this node last proposed or applied a digest request."""
         self._last_comparison = _DigestComparison(0, NO_VERDICT)
@@ -155,8 +151,6 @@ class DigestService(Service):
         """Compare new reports, and request the next digest if it is due."""
         self._serve_waiting_requests(now)
         for index in self._replica.machine.digests.pop_indexes_with_new_reports():
-            if index < self._replica.machine.digests.requested_index:
-                self._backoff_ms = min(self._backoff_ms + BACKOFF_STEP_MS, MAX_BACKOFF_MS)
             self._compare_digest_reports(index)
             self._level_raiser.record_reports(index)
             self._level_confirmation.record_reports(index)
@@ -248,14 +242,12 @@ class DigestService(Service):
         """Time at which this node requests the next digest.
 
         A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any
-        node can report. The feature level rises only with a digest that no member has skipped, so until then, each
-        report that arrives after the next request lengthens the interval.
+        node can report.
         """
         interval_ms = self._level_raiser.digest_interval_ms(is_first_request=not self._has_requested_digest)
-        if interval_ms is None or self._hash_job is not None:
-            return NEVER
-        can_level_rise = self._replica.machine.feature_level < limits.FEATURE_LEVEL
-        return self._last_digest_request_at + interval_ms + (self._backoff_ms if can_level_rise else 0)
+        return (
+            NEVER if interval_ms is None or self._hash_job is not None else self._last_digest_request_at + interval_ms
+        )
 
     # ---------------------------------------------------------------- clients
 
