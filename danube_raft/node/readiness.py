@@ -14,6 +14,9 @@ NOT_CAUGHT_UP_MESSAGE = (
     "and check that a majority of the nodes are running"
 )
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
+BLOCKED_BY_DISK_MESSAGE = (
+    "this node has fallen behind the leader because its disk has stalled; use another node, and check the disk"
+)
 NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
     "cannot take a snapshot: neither the disk nor the memory of this node can hold it (see its log); free disk space, "
     "or try another node"
@@ -85,6 +88,8 @@ def fault_reasons(status: CoreStatus) -> list[str]:
             f"no space: the disk of the data directory has {free_mib} MiB free, too little for writes that need space; "
             "free disk space"
         )
+    if status.get("blocked_by_disk"):
+        reasons.append(BLOCKED_BY_DISK_MESSAGE)
     if status.get("low_memory"):
         reasons.append(describe_low_memory(status["memory_node_id"], status["memory_capacity_bytes"]))
     if status.get("full"):

@@ -220,6 +220,7 @@ class Core:
         state = self._state
         state.advance_time(now)
         assert index <= state.delivery.applied_index, "only applied entries may be purged"
+        assert index <= state.writes.durable_index, "only durable entries may be purged"
         if index > state.log.purged_index:
             state.membership.install_snapshot(index, state.membership.configuration_at(index))
             state.log.purge(index)
@@ -248,7 +249,7 @@ class Core:
         state = self._state
         state.advance_time(now)
         entries = state.log.complete_read(first_index, entries)
-        state.delivery.add_prefetched(entries, state.deliverable_index())
+        state.delivery.add_prefetched(entries, state.commit_index)
         if state.role == LEADER:
             leader.on_log_chunk(state, entries)
 
@@ -295,7 +296,7 @@ class Core:
         committed_entries: tuple[Entry, ...] = ()
         # While a snapshot is being installed, deliver no more entries of the log that it replaces.
         if state.delivery.delivered_index < state.commit_index and state.pending_snapshot is None:
-            committed_entries = state.delivery.next_entries(state.deliverable_index(), log)
+            committed_entries = state.delivery.next_entries(state.commit_index, log)
         messages, state.messages = state.messages, []
         read_results, state.read_results = state.read_results, []
         log_reads, log.read_requests = log.read_requests, []
@@ -401,6 +402,11 @@ class Core:
         """How long the oldest write that is not durable yet has waited for the disk."""
         inflight_writes = self._state.writes.inflight
         return now - inflight_writes[0].issued_at if inflight_writes else 0
+
+    def unsynced_entries(self) -> tuple[Entry, ...]:
+        """The entries after the durable index, which are all in memory."""
+        writes = self._state.writes
+        return self._state.log.slice(writes.durable_index + 1, writes.unacked_bytes)
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
@@ -543,7 +549,8 @@ class Core:
 class Invariants:
     """The invariants that are asserted before each output, in production too.
 
-        purged ≤ applied ≤ delivered ≤ min(commit, durable) ≤ last
+        purged ≤ applied ≤ delivered ≤ commit ≤ last
+        purged ≤ first cached − 1 ≤ durable ≤ last
 
     Term, commit index and applied index never decrease. The durable index decreases only when the log is truncated or
     is reset by a snapshot.
@@ -562,7 +569,7 @@ class Invariants:
             delivery.applied_index,
         )
         assert log.purged_index <= applied_index <= delivery.delivered_index <= commit_index <= log.last_index
-        assert delivery.delivered_index <= durable_index <= log.last_index
+        assert log.purged_index <= log.first_cached_index - 1 <= durable_index <= log.last_index
         assert self._term <= state.term, "the term never decreases"
         assert self._commit_index <= commit_index, "the commit index never decreases"
         assert self._applied_index <= applied_index, "the applied index never decreases"

@@ -1,11 +1,20 @@
 """Delivers committed entries to the state machine.
 
-- Each entry after the purged index is delivered once per boot, in order, when it is both committed and locally durable:
-  `applied ≤ delivered ≤ min(commit, durable)`.
+- Each entry after the purged index is delivered once per boot, in order: `applied ≤ delivered ≤ commit`.
 - A state machine that has loaded a snapshot receives only the entries after it (`skip_to`).
 - At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `advance_applied_index`
   returns the credit.
 - Entries that are not in memory are read from disk in chunks. Replay after a restart takes the same path.
+
+A committed entry is durable on a quorum, so it is delivered even if it is not durable here. After a crash, the node may
+then lack entries that it had applied, like any follower that lags. Three rules make that safe:
+
+1. Only durable entries count: in acks, in the leader's own share of a quorum, and in commit offers.
+2. Nothing from which the node restarts is ahead of its log. A snapshot waits until its last entry is durable, a purge
+   follows a snapshot, and a commit index is stored after the entries that it covers.
+3. An entry stays in memory until it is durable (`log.py`). Flow control limits how many there are (`progress.py`).
+
+"Apply before the local fsync" in docs/design.md lists what depends on these rules.
 """
 
 from __future__ import annotations

@@ -31,6 +31,9 @@ from danube_raft.raft.state import ClusterMemory, RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
 
+MAX_PENDING_WRITES = 16_384
+"""No receipts are sent beyond this, because a small write takes much more memory than the size of its entries."""
+
 # ---------------------------------------------------------------- the leader's messages
 
 
@@ -77,6 +80,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     cluster_memory = (message.memory_capacity_bytes, message.memory_node_id, message.is_memory_full)
     if cluster_memory != state.cluster_memory:
         state.cluster_memory = ClusterMemory(*cluster_memory)
+    has_receipt = state.verified_index > match_index and len(state.writes.inflight) < MAX_PENDING_WRITES
     reply = peer.HeartbeatReply(
         message.round,
         match_index,
@@ -86,6 +90,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         message.time_ms,
         state.memory_capacity_bytes,
         supports_chunks=True,
+        received_index=state.verified_index if has_receipt else 0,
     )
     state.send(header.sender, reply)
 

@@ -194,6 +194,8 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     progress.low_space = message.low_space
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
+        if 0 < message.received_index <= state.log.last_index:
+            progress.on_receipt(message.received_index)
     else:
         # The peer has verified an entry that this leader does not have. It will detect the conflict in the
         # next entries that it receives, and stop.

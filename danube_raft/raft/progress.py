@@ -6,6 +6,10 @@
 - snapshot: the entries that the peer needs are purged. The leader sends no entries until the peer's log reaches the
   purged index.
 
+A peer whose disk stalls sends no acks, but still applies entries. Its heartbeat replies carry a *receipt* for the
+entries that it holds in memory. A receipt ends probing and frees the window's messages. Only an ack frees its bytes,
+which therefore limit how far the peer runs ahead of its disk.
+
 `match_index < next_index` always holds.
 """
 
@@ -35,6 +39,7 @@ class PeerProgress:
         "quorum_match_at",
         "quorum_match_index",
         "read_round",
+        "received",
         "replied_at",
         "sent_commit_index",
         "sent_offer_index",
@@ -53,8 +58,11 @@ class PeerProgress:
         self.paused = False
         """In probe: wait for a reply before the next AppendEntries."""
         self.inflight: deque[EntrySize] = deque()
-        """In replicate: the entries of each AppendEntries without an ack."""
+        """In replicate: the entries of each AppendEntries without an ack or a receipt."""
+        self.received: deque[EntrySize] = deque()
+        """In replicate: the entries of each AppendEntries with only a receipt."""
         self.inflight_bytes = 0
+        """The size of `inflight` and `received`."""
         self.sent_commit_index = 0
         """The commit index that the last AppendEntries carried."""
         self.sent_offer_index = 0
@@ -97,6 +105,15 @@ class PeerProgress:
             self.quorum_match_index = max(self.quorum_match_index, match_index)
         while self.inflight and self.inflight[0].last_index <= match_index:
             self.inflight_bytes -= self.inflight.popleft().size_bytes
+        while self.received and self.received[0].last_index <= match_index:
+            self.inflight_bytes -= self.received.popleft().size_bytes
+
+    def on_receipt(self, received_index: int) -> None:
+        """The peer's log matches up to `received_index`, but a crash may still lose those entries."""
+        if self.state == PROBE and received_index >= self.next_index - 1:
+            self.state, self.paused, self.next_index = REPLICATE, False, received_index + 1
+        while self.inflight and self.inflight[0].last_index <= received_index:
+            self.received.append(self.inflight.popleft())
 
     def discard_acks(self) -> None:
         """Discard the acks of the peer: it may have lost the entries."""
@@ -109,10 +126,12 @@ class PeerProgress:
         self.next_index = max(next_index, self.match_index + 1)
         self.paused = False
         self.inflight.clear()
+        self.received.clear()
         self.inflight_bytes = 0
 
     def become_snapshot(self) -> None:
         """Stop sending entries, because the entries that the peer needs are purged."""
         self.state = SNAPSHOT
         self.inflight.clear()
+        self.received.clear()
         self.inflight_bytes = 0

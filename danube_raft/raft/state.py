@@ -377,7 +377,3 @@ class RaftState:
         self.clock.observe(self.term, snapshot.stamp_ms)
         self.last_stamp_ms = max(self.last_stamp_ms, snapshot.stamp_ms)
         self.advance_to_snapshot(snapshot.index)
-
-    def deliverable_index(self) -> int:
-        """Index of the last entry that is committed and durable here."""
-        return min(self.commit_index, self.writes.durable_index)

@@ -115,11 +115,7 @@ class LogWrites:
             return False
         if self.held_messages:
             last_held_message = self.held_messages[-1]
-            if (
-                last_held_message.seq == seq
-                and last_held_message.peer_message.receiver == message.receiver
-                and _supersedes(message, last_held_message.peer_message)
-            ):
+            if last_held_message.seq == seq and _supersedes(message, last_held_message.peer_message):
                 self.held_messages.pop()
         self.held_messages.append(HeldMessage(seq, message))
         return True
@@ -184,7 +180,11 @@ class LogWrites:
         self.durable_index = last_index
         released_messages: list[PeerMessage] = []
         while self.held_messages and self.held_messages[0].seq <= seq:
-            released_messages.append(self.held_messages.popleft().peer_message)
+            message = self.held_messages.popleft().peer_message
+            # After a stall, thousands of acks would overflow the link.
+            if released_messages and _supersedes(message, released_messages[-1]):
+                released_messages.pop()
+            released_messages.append(message)
         return released_messages
 
     def is_stalled(self, now: int, timeout_ms: int) -> bool:
@@ -193,7 +193,7 @@ class LogWrites:
 
 
 def _supersedes(newer: PeerMessage, older: PeerMessage) -> bool:
-    """Whether `newer` makes `older`, which is held for the same write, redundant."""
+    """Whether `newer` makes `older`, which leaves at the same time, redundant."""
     if isinstance(newer.message, AppendReply) and isinstance(older.message, AppendReply):
-        return newer.message.match_index >= older.message.match_index
+        return newer.receiver == older.receiver and newer.message.match_index >= older.message.match_index
     return newer == older

@@ -121,7 +121,7 @@ class SnapshotsFound(NamedTuple):
 class GetChain(NamedTuple):
     """Request term and chain hash of the log entry at `index`, which is applied and not purged.
 
-    Consensus forwards it to the log-writer, and the log-writer's Chain to the kv-server.
+    Consensus forwards it to the log-writer once that entry is durable, and the log-writer's Chain to the kv-server.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -189,7 +189,8 @@ class ReadReady(NamedTuple):
 class Role(NamedTuple):
     """This node's role, term and leader (0: none), and the cluster time `time_base_ms` at monotonic `time_at_ms`.
 
-    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing.
+    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. While
+    `is_blocked_by_disk`, the node cannot keep up with its leader, and `leader_id` is 0 (`consensus/disk_lag.py`).
     """
 
     role: str
@@ -199,6 +200,7 @@ class Role(NamedTuple):
     time_at_ms: int
     commit_index: int
     is_member: bool = True
+    is_blocked_by_disk: bool = False
 
 
 class SpaceStatus(NamedTuple):
@@ -391,7 +393,7 @@ class Recovered(NamedTuple):
 
     `runs` has (first index, term) for each run of entries with the same term. `configurations` has (index, payload) for
     each configuration entry. (`purged_index`, `purged_term`) is the last purged entry. All entries up to `commit_index`
-    were committed.
+    were committed. `chain` is the hash chain at `last_index`, and `term_starts` is packed.
     """
 
     hard_state: HardState
@@ -403,12 +405,20 @@ class Recovered(NamedTuple):
     configurations: tuple[tuple[int, bytes], ...]
     pid: int
     commit_index: int = 0
+    chain: bytes = b""
+    term_starts: bytes = b""
 
 
 class Durable(NamedTuple):
-    """All writes up to `seq` are on disk."""
+    """All writes up to `seq` are on disk, where the log now ends at `last_index` with the hash chain `chain`.
+
+    `term_starts` is packed, or empty if the term starts have not changed since the last report.
+    """
 
     seq: int
+    last_index: int = 0
+    chain: bytes = b""
+    term_starts: bytes = b""
 
 
 class FreeSpace(NamedTuple):

@@ -157,6 +157,9 @@ class HeartbeatReply(NamedTuple):
     matches. `time_ms` echoes the heartbeat's time, so that the leader can measure the round trip; 0 if it is not
     echoed. `memory_capacity_bytes` is the size of the largest store that fits in the sender's memory; 0 if unknown.
     `supports_chunks` is as in Heartbeat.
+
+    `received_index` is a receipt, or 0: the sender's log matches up to there, but is not durable that far. It serves
+    only flow control.
     """
 
     round: int
@@ -167,6 +170,7 @@ class HeartbeatReply(NamedTuple):
     time_ms: int = 0
     memory_capacity_bytes: int = 0
     supports_chunks: bool = False
+    received_index: int = 0
 
 
 class CompareLog(NamedTuple):

@@ -137,6 +137,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     last_index: int
     """Index of the last entry in this node's log."""
     durable_index: int
+    blocked_by_disk: bool
+    """Present while the node lags behind its leader because its disk has stalled."""
     """Index of the last log entry that is durable on this node's disk."""
     commit_index: int
     """Index of the last log entry that this node knows to be committed."""

@@ -14,6 +14,7 @@ from stepped_node import CLUSTER_ID, SteppedNode
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, RaftStateLost, Uncertain
 from danube_raft.kv.restorer import restore
+from danube_raft.node.handler import LOG
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import MarkFile
@@ -176,6 +177,19 @@ def test_member_with_healthy_peers_rejoins(cluster, is_leader):
         cluster.advance(15_000)
     cluster.down.add(victim.node_id)
     assert cluster.call(cluster.leader(), "put", "/new", b"1")[0] == 0
+
+
+def test_snapshot_from_memory_has_entries_that_were_never_stored(cluster):
+    leader = cluster.leader()
+    victim = cluster.nodes[leader.node_id % 3 + 1]
+    victim.paused.add(LOG)
+    assert cluster.call(victim, "put", "/new", b"1")[0] == 0
+    cluster.advance(20)
+    victim.run_shell("rm -r data/log")
+    victim.paused.clear()
+    cluster.settle()
+    assert victim.save_keys() == leader.save_keys() == {"/old", "/new"}
+    assert (victim.directory / "saved").read_bytes() == (leader.directory / "saved").read_bytes()
 
 
 def test_followers_keep_their_state_if_only_the_leader_has_files(cluster):

@@ -563,7 +563,7 @@ def test_is_waiting_for_peers_only_while_commit_needs_a_follower_ack():
     assert not cluster[1].is_waiting_for_peers, "node 2 has the entry, so the local write commits it"
     cluster.settle()
     assert cluster[1].commit_index == 3
-    assert not cluster[1].is_waiting_for_peers, "only locally durable entries are delivered"
+    assert not cluster[1].is_waiting_for_peers, "no peer is awaited any more"
     sole_voter = Cluster(1)
     sole_voter.settle()
     sole_voter.stalled_disks = {1}

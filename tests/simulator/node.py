@@ -51,6 +51,7 @@ from tests.simulator.checks.facts import (
     RoleReported,
     SnapshotLoaded,
     StartedReadOnly,
+    StateExposed,
     Violation,
     WriteIssued,
     WriteSynced,
@@ -260,6 +261,7 @@ class Node:
         env.on_node_stopped(self.node_id)
         self.snapshot_steps.on_node_stopped()
         self.disk.crash()
+        self.counts["applied_entries_lost"] += self.machine.applied_index > self.disk.log_bounds[-1]
 
     def _on_removal_or_state_loss(self, error):
         env = self._env
@@ -363,7 +365,7 @@ class Node:
         """Send every message in a process's outbox. Returns the send failures, each with the edge that reports it."""
         local_messages = {}
         send_failure_by_client = {}
-        send_failures = _NO_SEND_FAILURES
+        send_failures, has_responded = _NO_SEND_FAILURES, False
         for edge, message in outbox:
             if edge in self._processes:
                 local_messages.setdefault(edge, []).append(message)
@@ -374,6 +376,7 @@ class Node:
                 elif not self._send_to_peer(message):
                     send_failures = [*send_failures, (LINKS, SendFailed(*message))]
             elif edge == CLIENTS:
+                has_responded = True
                 self._send_to_client(message, send_failure_by_client)
             elif edge == PROBES:
                 self._send_probe(message)
@@ -382,6 +385,8 @@ class Node:
                 self._send_routed(int(requester_id), dialed_address.decode(), reply)
             else:
                 assert edge == SUPERVISOR, f"no route for the edge {edge}"
+        if has_responded and self.machine.applied_index:
+            self._env.report_fact(StateExposed(self.node_id, self.machine.applied_index, self.machine.applied_term))
         for edge, messages in local_messages.items():
             self._send_to_process(sender_name, edge, messages)
         return (

@@ -227,6 +227,7 @@ MIN_FAULTS_TO_REQUIRE_EFFECT = 8
 COMPLETED_MEMBER_CHANGES = ("remove done", "promote done", "demote done", "transfer done")
 REQUIRED_COVERAGE_COUNTERS = (
     *FAULT_COVERAGE_COUNTERS, "crash", "crash_all", "slow_disk", "unsynced_kept", "unsynced_lost", "unsynced_torn",
+    "applied_entries_lost",
     "mark_torn",
     "low_space", "clocks_drifted", "isolate", "isolate_leader", "partition", "ring", "bridge", "one_way_partition",
     "flap", "links_down", "heal", "slow_syncs", "ttl_keys_read_expired", "ttl_keys_expired", "ttl_keys_swapped",

@@ -124,9 +124,16 @@ NODE_VIOLATIONS = {
     "log matching": lambda stream: stream.write(3, entry(2, 1, b"other")),
     "leader completeness": lambda stream: stream.elect(3, 2, entry(2, 2)),
     "instead of 3": lambda stream: stream.checks.report_fact(EntriesDelivered(1, (ENTRY_2,))),
-    "not on its own disk": lambda stream: (
+    "not in its own log": lambda stream: stream.checks.report_fact(EntriesDelivered(3, (entry(1, 1), ENTRY_2))),
+    "ahead of its durable log": lambda stream: (
         stream.write(3, ENTRY_2, sync=False),
         stream.checks.report_fact(EntriesDelivered(3, (entry(1, 1), ENTRY_2))),
+        stream.checks.report_fact(snapshot_reported_event(2)._replace(node=3)),
+    ),
+    "a power loss could undo": lambda stream: (
+        stream.write(1, ENTRY_3),
+        stream.write(2, ENTRY_3, sync=False),
+        stream.checks.report_fact(facts.StateExposed(1, 3, 1)),
     ),
     "1 of 3 disks": lambda stream: (
         stream.write(1, ENTRY_3),

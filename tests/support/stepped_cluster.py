@@ -131,7 +131,7 @@ class SteppedCluster:
         for node in self.running_nodes():
             node.now = self.now
             for name in node.handlers:
-                busy |= node.step(name)
+                busy |= name not in node.paused and node.step(name)
         for node in self.running_nodes():
             sent, node.to_peers = node.to_peers, []
             for item in sent:
@@ -143,7 +143,12 @@ class SteppedCluster:
     def advance(self, ms):
         end = self.now + ms
         while self.now < end:
-            timers = [handler.next_timer() for node in self.running_nodes() for handler in node.handlers.values()]
+            timers = [
+                handler.next_timer()
+                for node in self.running_nodes()
+                for name, handler in node.handlers.items()
+                if name not in node.paused
+            ]
             next_timer = min([end, *timers])
             self.now = min(max(next_timer, self.now + 1), end)
             self.settle()

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
+from danube_raft.node.consensus.log_hashes import LogHashes
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
@@ -85,6 +86,9 @@ class ConsensusState:
         """The cluster's feature level, as last reported by the kv-server."""
         self.leader_term_starts = b""
         """The packed term starts that the leader has sent in the history check; empty if it has sent none."""
+        self.leader_commit_index = 0
+        """The commit index in a leader's last message, even if the history check has not passed."""
+        self.log_hashes = LogHashes()
         self.outbox: list[tuple[str, Any]] = []
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""

@@ -40,11 +40,13 @@ from danube_raft.node.consensus.collaborator import (
 from danube_raft.node.consensus.copy_check import CopyCheck
 from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
+from danube_raft.node.consensus.disk_lag import DiskLag
 from danube_raft.node.consensus.disk_space import DiskSpace
 from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
+from danube_raft.node.consensus.log_hashes import LogHashes
 from danube_raft.node.consensus.lost_files import LostFiles
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
@@ -167,6 +169,7 @@ class Consensus(Handler):
             self._history_responder,
             self._data_losses,
             ReportRelay(state, self.report, self._diagnostics),
+            DiskLag(state),
         )
 
     def _build_dispatch_tables(self) -> None:
@@ -274,6 +277,9 @@ class Consensus(Handler):
     # ---------------------------------------------------------------- log-writer
 
     def _on_log_write_durable(self, message: local.Durable, now: int) -> None:
+        hashes = self._state.log_hashes
+        hashes.last_index, hashes.chain = message.last_index, message.chain
+        hashes.term_starts = message.term_starts or hashes.term_starts
         self._state.require_core().on_durable(message.seq, now)
 
     def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
@@ -283,6 +289,7 @@ class Consensus(Handler):
         state, read_only = self._state, self._state.boot.read_only
         assert state.core is None, "a log is recovered once per boot"
         self._pids[LOG] = recovered_log.pid
+        state.log_hashes = LogHashes(recovered_log.last_index, recovered_log.chain, recovered_log.term_starts)
         core = state.core = Core(
             state.identity.node_id, state.config, recovered_log, self._random, now, read_only, self._boot_nonce
         )
@@ -340,7 +347,6 @@ class Consensus(Handler):
         if output.role is not None:
             state.housekeeping_due_at = now
             self._on_role_change(core, output.role, now)
-            state.kv_outbox.append(output.role)
         if output.committed:
             self._committed_entry_count += len(output.committed)
             self._snapshot_coordinator.record_committed(output.committed)

@@ -8,7 +8,8 @@ the conditions.
   the boot is identified by a random nonce. The check is also repeated after the leader was silent for an election
   timeout, because a VM that is reverted together with its memory keeps its nonce.
 - The follower sends the outline of its log, and the leader replies with its own. Both evaluate them, so the leader can
-  report the conflict after the follower has exited. Each outline comes from the log-writer, which has the hash chain.
+  report the conflict after the follower has exited. An outline is computed in memory if possible (`log_hashes.py`), so
+  that a stalled disk does not delay the check. Otherwise it comes from the log-writer.
 - In the meantime the follower replies to heartbeats without acknowledging entries, and defers the other messages.
 - A leader of release 0.3.0 or older sends no nonce and no outline. The follower then rejects an AppendEntries, so that
   the leader resends an entry that both logs should share, and compares that entry with its own.
@@ -37,6 +38,14 @@ log = logging.getLogger("danube_raft.consensus")
 
 def _unpack_log_outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
     return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
+
+
+def _build_or_request_outline(state: ConsensusState, core: Core, request: local.GetOutline) -> local.Outline | None:
+    """Return the outline, or None if the log-writer will send it."""
+    outline = state.log_hashes.build_outline(core, request)
+    if outline is None:
+        state.outbox.append((LOG, request))
+    return outline
 
 
 class HistoryCheck(Collaborator):
@@ -86,6 +95,7 @@ class HistoryCheck(Collaborator):
         if message.boot_nonce != self._leader_nonce or not self._is_from_current_leader(header, now):
             self._restart_check(header, message.boot_nonce)
         self._leader_contact_at = now
+        self._state.leader_commit_index = message.commit_index
         # With an old leader, a log without entries has nothing to compare.
         if self._has_passed or (not message.boot_nonce and core.last_index == core.purged_index):
             self._has_passed = True
@@ -150,7 +160,7 @@ class HistoryCheck(Collaborator):
         if not self._leader_nonce:
             self._compare_with_legacy_leader(core, now)
         elif self._compare_log_request is None:
-            self._request_log_outline(core.last_index)
+            self._request_log_outline(core, core.last_index, now)
         elif now >= self._retry_at:
             self._send_request(self._compare_log_request, now)
 
@@ -161,10 +171,11 @@ class HistoryCheck(Collaborator):
 
     # ---------------------------------------------------------------- comparing outlines
 
-    def _request_log_outline(self, index: int) -> None:
+    def _request_log_outline(self, core: Core, index: int, now: int) -> None:
         self._compare_log_request, self._is_awaiting_log_writer = None, True
         self._request_id += 1
-        self._outbox.append((LOG, local.GetOutline(0, self._request_id, index)))
+        if outline := _build_or_request_outline(self._state, core, local.GetOutline(0, self._request_id, index)):
+            self._on_outline(outline, now)
 
     def _on_outline(self, outline: local.Outline, now: int) -> None:
         """Send the outline of this node's log to the leader."""
@@ -200,7 +211,7 @@ class HistoryCheck(Collaborator):
             raise HistoryConflict.at(conflict_index, self._leader_id)
         last_common_index = last_shared_index(own_outline, leader_outline)
         if 0 < last_common_index < request.index:
-            self._request_log_outline(last_common_index)
+            self._request_log_outline(core, last_common_index, now)
         else:
             self._state.leader_term_starts = reply.term_starts
             self._mark_check_passed(core, now)
@@ -262,7 +273,6 @@ class HistoryResponder(Collaborator):
         self.local_messages = {local.Outline: self._on_outline}
         self.member_messages = {peer.CompareLog: self._on_request}
         self._state = state
-        self._outbox = state.outbox
         self._send = state.send
         self._data_losses = data_losses
         self._pending_requests: dict[int, tuple[int, peer.CompareLog]] = {}
@@ -273,8 +283,8 @@ class HistoryResponder(Collaborator):
         """Whether a follower is waiting for the log-writer of this node."""
         return bool(self._pending_requests)
 
-    def _on_request(self, core: Core, header: peer.Header, request: peer.CompareLog, now: int) -> bool:  # noqa: ARG002
-        """Request the outline from the log-writer, which has received the no-op before any follower could."""
+    def _on_request(self, core: Core, header: peer.Header, request: peer.CompareLog, now: int) -> bool:
+        """Respond, or request the outline from the log-writer, which got the no-op before any follower could."""
         pending_request = (core.term, request)
         if (
             core.role == "leader"
@@ -282,7 +292,9 @@ class HistoryResponder(Collaborator):
             and self._pending_requests.get(header.sender) != pending_request
         ):
             self._pending_requests[header.sender] = pending_request
-            self._outbox.append((LOG, local.GetOutline(header.sender, request.id, request.index)))
+            outline_request = local.GetOutline(header.sender, request.id, request.index)
+            if outline := _build_or_request_outline(self._state, core, outline_request):
+                self._on_outline(outline, now)
         return True
 
     def _on_outline(self, outline: local.Outline, now: int) -> None:

@@ -11,6 +11,9 @@
   at startup neither purges nor accepts snapshots.
 - A snapshot that becomes corrupt while the node runs is deleted and replaced when sending it fails. Otherwise no peer
   could catch up from it.
+- The kv-server needs the hash chain to write a snapshot, and gets it only once the snapshot's last entry is durable.
+  A snapshot on disk is therefore never ahead of the log. A node that has lost its files takes snapshots only in memory,
+  and gets the chain of entries that it could not store.
 - While a snapshot is being installed, a request for the hash chain gets no reply, because the installation replaces
   that part of the log. The kv-server abandons the snapshot for which it needed the chain.
 """
@@ -25,6 +28,7 @@ from typing import NamedTuple
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.log_hashes import extend_chain
 from danube_raft.node.consensus.snapshot_receiver import SnapshotReceiver
 from danube_raft.node.consensus.snapshot_sender import SnapshotSender
 from danube_raft.node.handler import KV, LOG
@@ -76,6 +80,8 @@ class SnapshotCoordinator(Collaborator):
         self._startup_snapshot_index: int | None = None
         self._should_purge_log = False
         self._log_pin_index: int | None = None
+        self._awaited_chain_indexes: set[int] = set()
+        """The entries whose chain the kv-server has requested, and which are not durable yet."""
 
     @property
     def _newest_index(self) -> int:
@@ -90,6 +96,8 @@ class SnapshotCoordinator(Collaborator):
         """Act on the messages received."""
         is_kv_state_loaded, leader_term_starts = self._state.is_kv_state_loaded, self._state.leader_term_starts
         self._choose_startup_snapshot(core)
+        if self._awaited_chain_indexes:
+            self._request_chains(core)
         if not self._has_kv_state:
             self._load_or_request_snapshot(core, now)
         snapshot_install_request = (
@@ -140,9 +148,25 @@ class SnapshotCoordinator(Collaborator):
             self._log_retention.discard_snapshot(message.index, message.term)
             self._sender.discard_snapshot(message.index, message.term)
         elif isinstance(message, local.GetChain):
-            assert core is not None, "the kv-server has applied that entry"
-            if not core.is_installing_snapshot and message.index >= core.purged_index:
-                self._outbox.append((LOG, local.GetChain(message.index)))
+            self._awaited_chain_indexes.add(message.index)
+
+    def _request_chains(self, core: Core) -> None:
+        for index in sorted(self._awaited_chain_indexes):
+            if core.is_installing_snapshot or index < core.purged_index:
+                self._awaited_chain_indexes.remove(index)
+            elif index <= core.durable_index:
+                self._awaited_chain_indexes.remove(index)
+                self._outbox.append((LOG, local.GetChain(index)))
+            elif core.passive:
+                self._outbox.append((LOG, local.GetChain(core.durable_index)))
+
+    def _on_chain(self, core: Core, message: local.Chain) -> None:
+        self._outbox.append((KV, message))
+        if core.passive and message.index == core.durable_index:
+            for position in extend_chain(core, message.chain):
+                if position.index in self._awaited_chain_indexes:
+                    self._awaited_chain_indexes.remove(position.index)
+                    self._outbox.append((KV, position))
 
     def _choose_startup_snapshot(self, core: Core) -> None:
         """Choose the snapshot for the kv-server to load, if it is waiting for that decision.
@@ -219,7 +243,7 @@ class SnapshotCoordinator(Collaborator):
 
     def _on_log_message(self, message: local.Message, now: int) -> None:
         if isinstance(message, local.Chain):
-            self._outbox.append((KV, message))
+            self._on_chain(self._state.require_core(), message)
         elif isinstance(message, local.Chunk):
             self._sender.on_chunk_read(message, now)
         elif isinstance(message, local.ChunkStaged):

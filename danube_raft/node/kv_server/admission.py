@@ -13,6 +13,7 @@
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
+- A node that is blocked by its disk (`consensus/disk_lag.py`) rejects writes, and all reads but stale reads.
 - A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
   the writes that it accepted and another node is leader. Otherwise the cluster would have no leader until the next
   election timeout.
@@ -23,6 +24,7 @@
 from __future__ import annotations
 
 import logging
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from danube_raft.config import NEVER
 from danube_raft.errors import (
@@ -44,7 +46,7 @@ from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import BatchQueue
-from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE, describe_lost_file
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, NOT_CAUGHT_UP_MESSAGE, describe_lost_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
@@ -84,6 +86,8 @@ UNCONFIRMED_READ_INDEX_RETRY_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
 SHUTDOWN_WAIT_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
+MAX_AUTH_MARKER_WAIT_S = 0.05
+"""Responses wait this long for the marker. On a slower disk, it is written in the background."""
 UNKNOWN_INDEX = -1
 FIRST_READ_INDEX_ID = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
@@ -164,6 +168,10 @@ class Admission(Service):
         op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
+        if self._replica.role.is_blocked_by_disk and (
+            op_kind == WRITE or (op_kind == READ and request.fields[CONSISTENCY] != STALE)
+        ):
+            raise NoLeader(BLOCKED_BY_DISK_MESSAGE)
         rejection = None
         if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
             rejection = self._find_exceeded_limit(request, op_kind == WRITE)
@@ -322,18 +330,27 @@ class AuthGuard:
         self._auth_marker = auth_marker
         self._is_auth_marked_on_disk = auth_marker.read()
         self._is_reachable_without_key = replica.config.is_exposed
+        self._marker_writer = ThreadPoolExecutor(1, "auth-marker")
 
     def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
         is_auth_enabled = self._replica.machine.users.accounts.is_enabled
         if is_auth_enabled != self._is_auth_marked_on_disk and self._admission.caught_up:
             self._is_auth_marked_on_disk = is_auth_enabled
-            try:
-                self._auth_marker.write(is_auth_enabled)
-            except DiskFailed as error:
-                log.warning("cannot record whether authentication is enabled: %s", error.message)
+            wait([self._marker_writer.submit(self._write_marker, is_auth_enabled)], MAX_AUTH_MARKER_WAIT_S)
         if not (is_auth_enabled and self._is_reachable_without_key):
             return True
         if self._admission.caught_up:
+            self.close()
             raise self._auth_marker.exposed_without_auth_error()
         return False
+
+    def _write_marker(self, is_auth_enabled: bool) -> None:
+        try:
+            self._auth_marker.write(is_auth_enabled)
+        except DiskFailed as error:
+            log.warning("cannot record whether authentication is enabled: %s", error.message)
+
+    def close(self) -> None:
+        """Wait until the marker is written."""
+        self._marker_writer.shutdown()

@@ -277,6 +277,8 @@ class KvServer(Handler):
         """Stop all background jobs."""
         for service in self._services:
             service.close()
+        if self._auth_guard is not None:
+            self._auth_guard.close()
 
     # ---------------------------------------------------------------- clients
 

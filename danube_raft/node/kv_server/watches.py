@@ -11,7 +11,8 @@ deferred to later iterations.
 A node without a leader can lag indefinitely, so it withholds progress marks until it has a leader. A client that
 receives nothing fails over to another node. Exceptions are watches with the consistency level `stale`, and the etcd
 port, because etcd serves watches without a leader. Its watches always get their marks, and one extra mark when they
-catch up with the revision at which they were opened. These marks also carry the compaction revision.
+catch up with the revision at which they were opened. These marks also carry the compaction revision. A node that is
+blocked by its disk is known to lag, so it closes the watches whose marks it would withhold.
 
 If a connection's send queue is full, a frame is dropped, which leaves a gap in a watch. The node then closes all
 watches of that connection, and retries the error until it is sent. The client resumes from its cursor and receives the
@@ -28,7 +29,7 @@ from functools import partial
 from typing import cast
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
+from danube_raft.errors import DanubeRaftError, InvalidArgument, NoLeader, Overloaded, Timeout
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, unpack_caller
@@ -39,6 +40,7 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service, route
 from danube_raft.node.kv_server.usage import RequestOrigin
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
 from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
@@ -101,6 +103,11 @@ class _OpenWatch:
     is_progress_notify_deferred: bool = False
     """Whether a progress mark is being withheld until there is a leader."""
 
+    @property
+    def needs_leader(self) -> bool:
+        """Whether the client takes a progress mark as evidence that this node is current."""
+        return not self.is_from_etcd_port and self.request.fields[CONSISTENCY] != STALE
+
 
 class WatchService(Service):
     """All watches on the client port of a node."""
@@ -160,9 +167,11 @@ class WatchService(Service):
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """Send the withheld progress marks if there is a leader."""
-        for key, watch in self._open_watches.items():
-            if watch.is_progress_notify_deferred:
+        """Send the withheld progress marks if there is a leader, or close watches if the node is blocked."""
+        if self._replica.role.is_blocked_by_disk:
+            self._retry_all_polls()
+        for key, watch in list(self._open_watches.items()):
+            if watch.is_progress_notify_deferred or (watch.needs_leader and self._replica.role.is_blocked_by_disk):
                 self._send_progress_notification(key, watch)
 
     @property
@@ -304,6 +313,8 @@ class WatchService(Service):
 
     def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
+        if self._replica.role.is_blocked_by_disk and request.fields[CONSISTENCY] != STALE:
+            raise NoLeader(BLOCKED_BY_DISK_MESSAGE)
         event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
         events, after_revision, has_more, read_budget_cost = poll(
             self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
@@ -384,6 +395,9 @@ class WatchService(Service):
                 self._replica.reject(watch.request, error)
                 self._drop_watch(key)
         # This checks the permissions before a poll waits again.
+        self._retry_all_polls()
+
+    def _retry_all_polls(self) -> None:
         self._retry_polls(
             self._pending_long_polls.pop_matching(lambda _: True), self._pending_long_polls.scanned_revision
         )
@@ -427,15 +441,16 @@ class WatchService(Service):
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
     def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.is_progress_notify_deferred = not (
-            self._replica.role.leader_id or watch.is_from_etcd_port or watch.request.fields[CONSISTENCY] == STALE
-        )
+        watch.is_progress_notify_deferred = not self._replica.role.leader_id and watch.needs_leader
         if not watch.is_progress_notify_deferred:
             watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
             frame = ProgressFrame(
                 FRAME_PROGRESS, watch.last_progress_revision, self._replica.machine.history.compaction_revision
             )
             self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
+        elif self._replica.role.is_blocked_by_disk:
+            self._replies.add_error(*key, self._revision, NoLeader(BLOCKED_BY_DISK_MESSAGE))
+            self._drop_watch(key)
 
     def report(self) -> KvStatus:
         return {

@@ -101,6 +101,8 @@ class LogWriter(Handler):
         self._next_disk_space_check_at = NEVER
         self._bytes_until_disk_space_check = NEVER
         self._last_write_seq = 0
+        self._reported_last_term = 0
+        """The term of the last entry when an ack last carried the term starts."""
         self._now = 0
         self._ready = False
 
@@ -127,6 +129,8 @@ class LogWriter(Handler):
                 configurations=recovered_log.configurations,
                 pid=self._pid,
                 commit_index=min(self._durable_mark_keeper.commit_index, recovered_log.last.index),
+                chain=recovered_log.last.chain,
+                term_starts=pack_term_starts(self._store.term_starts),
             )
         )
 
@@ -231,7 +235,7 @@ class LogWriter(Handler):
         self._durable_mark_keeper.after_write(write_group)
         if commit_index:
             self._durable_mark_keeper.record_commit(commit_index)
-        self._send(local.Durable(write_group[-1].seq))
+        self._acknowledge(write_group[-1].seq)
         return group_bytes
 
     def _execute_job(self, job: _Job) -> int:
@@ -243,7 +247,8 @@ class LogWriter(Handler):
             term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
             self._store.install_snapshot(job.index, job.term, job.chain, log_start, term_starts)
             self._durable_mark_keeper.after_install()
-            self._send(local.Durable(job.seq))
+            self._reported_last_term = 0
+            self._acknowledge(job.seq)
         elif isinstance(job, local.Purge):
             self._durable_mark_keeper.before_purge(job.index)
             self._store.purge(job.index, LogBase(job.stamp_ms, job.configuration))
@@ -284,6 +289,12 @@ class LogWriter(Handler):
     def _advance_write_seq(self, seq: int) -> None:
         assert seq == self._last_write_seq + 1, f"write {seq} came after write {self._last_write_seq}"
         self._last_write_seq = seq
+
+    def _acknowledge(self, seq: int) -> None:
+        index, term, chain = self._store.last
+        term_starts = b"" if term == self._reported_last_term else pack_term_starts(self._store.term_starts)
+        self._reported_last_term = term
+        self.outbox.append((CONSENSUS, local.Durable(seq, index, chain, term_starts)))
 
     def _send(self, message: local.Message) -> None:
         self.outbox.append((CONSENSUS, message))

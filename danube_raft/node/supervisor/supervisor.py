@@ -41,6 +41,7 @@ from danube_raft.node.supervisor.child import (
     is_root_cause,
     kill_failed_child,
 )
+from danube_raft.node.supervisor.disk_probe import DiskProbe
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
 from danube_raft.node.supervisor.outage_responder import reject_requests
@@ -122,6 +123,7 @@ class Supervisor:
         self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
+        self._disk_probe = DiskProbe(data_dir.path)
         self._out_of_memory_detector = OutOfMemoryDetector(SystemMemory())
         self._restart_policy = RestartPolicy(config, self._full_disk)
         self._watchdog_ms_by_process = {
@@ -291,6 +293,8 @@ class Supervisor:
                 return self._describe_root_cause_exit(exited_child)
             if self._can_leave_read_only(now):
                 return SPACE_AVAILABLE_REASON
+            log_writer = self._children[PROCESSES.index(LOG)].view
+            self._disk_probe.extend_timeout(log_writer, self._view.report(CONSENSUS), now)
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
                 self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())

@@ -34,6 +34,7 @@ from danube_raft.wire.local import (
     StageChunk,
     Write,
 )
+from danube_raft.wire.term_starts import pack_term_starts
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
 
@@ -87,13 +88,13 @@ def start_writer(log, config=None, snapshots=None):
 
 
 def run_iteration(writer, *messages, now=1_001):
-    """Run one iteration and return the messages sent to consensus."""
+    """Run one iteration and return the messages sent to consensus, with only the seq of each ack."""
     for message in messages:
         writer.receive(CONSENSUS, message, now)
     writer.tick(now)
     sent, writer.outbox = writer.outbox, []
     assert all(edge == CONSENSUS for edge, _ in sent)
-    return [message for _, message in sent]
+    return [Durable(message.seq) if isinstance(message, Durable) else message for _, message in sent]
 
 
 FIRST_WRITE = write(1, entry(1), hard_state=HardState(1, 5))
@@ -129,6 +130,8 @@ def test_log_writer_first_sends_the_recovered_log_state(log):
                 runs=((2, 1), (3, 2)),
                 configurations=((1, b"members"), (3, b"conf")),
                 pid=43,
+                chain=log.last.chain,
+                term_starts=pack_term_starts(log.term_starts),
             ),
         )
     ]

@@ -153,6 +153,14 @@ class MessageReceived(NamedTuple):
     message: peer.Message
 
 
+class StateExposed(NamedTuple):
+    """A node sends a response or an event to a client, from its state after the entry (last_index, term)."""
+
+    node: int
+    last_index: int
+    term: int
+
+
 class OperationCompleted(NamedTuple):
     operation: Operation
 

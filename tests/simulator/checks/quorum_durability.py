@@ -3,17 +3,25 @@ stays on enough disks that every quorum includes a node that has it.
 
 A commit is observed when entries are delivered to a state machine, or when a leader sends its commit index to a peer.
 The first condition is checked when an index is first observed as committed. The second is also checked whenever a node
-truncates its durable log or installs a snapshot.
+truncates its durable log or installs a snapshot, and whenever any node applies an entry or responds to a client. Only
+fsynced copies count, so whatever is applied or acknowledged would survive a power loss of all nodes at that instant.
 """
 
 from danube_raft.wire import peer
-from tests.simulator.checks.facts import EntriesDelivered, LogStartMoved, MessageSent, Violation, WriteSynced
+from tests.simulator.checks.facts import (
+    EntriesDelivered,
+    LogStartMoved,
+    MessageSent,
+    StateExposed,
+    Violation,
+    WriteSynced,
+)
 
 
 class QuorumDurability:
     """Counts the durable copies at each new commit and each truncation."""
 
-    fact_types = (LogStartMoved, EntriesDelivered, MessageSent, WriteSynced)
+    fact_types = (LogStartMoved, EntriesDelivered, MessageSent, StateExposed, WriteSynced)
 
     def __init__(self, view):
         self._view = view
@@ -26,6 +34,9 @@ class QuorumDurability:
         if isinstance(fact, EntriesDelivered):
             for entry in fact.entries:
                 self._check_durable_on_quorum(fact.node, entry.index, entry.term)
+            self._check_survives_power_loss(fact.node, fact.entries[-1].index, fact.entries[-1].term)
+        elif isinstance(fact, StateExposed):
+            self._check_survives_power_loss(*fact)
         elif isinstance(fact, MessageSent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):
             index = fact.message.commit_index
             if index > self._commit_index:
@@ -36,6 +47,10 @@ class QuorumDurability:
             self._check_enough_copies_remain(first_index, f"node {fact.node} truncates its log from {first_index}")
         elif isinstance(fact, LogStartMoved) and fact.installed:
             self._check_enough_copies_remain(fact.index + 1, f"node {fact.node} resets its log after {fact.index}")
+
+    def _check_survives_power_loss(self, node, index, term):
+        if self._voter_set.is_quorum(self._view.replicas.keys() - self._view.nodes_with_entry(index, term)):
+            raise Violation(f"node {node} has applied index {index} of term {term}, which a power loss could undo")
 
     def _check_enough_copies_remain(self, first_index, description):
         view = self._view

@@ -1,6 +1,6 @@
 """On every node, the snapshots and the log are consistent with each other at all times:
 
-    purged ≤ older kept snapshot ≤ newest snapshot ≤ applied ≤ min(commit, durable) ≤ last
+    purged ≤ older kept snapshot ≤ newest snapshot ≤ min(applied, durable)
 
 - The log is purged only up to an index that two currently readable snapshots cover. The exception is an installed
   snapshot, which alone may precede the log, and which must be readable when the log is reset.
@@ -10,7 +10,7 @@
   the same entry are identical files on all nodes.
 
 `needless_transfer_count` counts the snapshots sent to a follower that already had the entry at the sender's purge
-point. state_machine_safety.py checks the right-hand part of the inequality.
+point.
 """
 
 from danube_raft.wire import peer
@@ -85,6 +85,8 @@ class SnapshotConsistency:
                 f"node {fact.node} has a snapshot of {snapshot.index}, "
                 f"and has applied {state_machine_index}: {snapshot}"
             )
+        if self._view.replicas[fact.node].durable_term_at(snapshot.index) != snapshot.term:
+            raise Violation(f"node {fact.node} has a snapshot of {snapshot.index}, which is ahead of its durable log")
         if fact.node in self._view.corrupted_nodes:
             return
         index_and_term = (snapshot.index, snapshot.term)

@@ -1,7 +1,7 @@
 """State machine safety: no two nodes ever apply different entries at the same index (Raft paper, Figure 3 and §5.4.3).
 
 It follows that committed entries never change. Within a boot, entries are delivered in order, without gaps or
-duplicates, and only after they are durable on that node (`delivered ≤ min(commit, durable)`). There is no gap after a
+duplicates, and only from that node's log. quorum_durability.py checks that they are durable. There is no gap after a
 loaded snapshot. If the leader's snapshot replaced a lost state, entries that it already covers may still be delivered.
 """
 
@@ -31,5 +31,5 @@ class StateMachineSafety:
                     f"state machine safety: node {fact.node} applies {entry}, "
                     f"others {committed_entries[entry.index - 1]}"
                 )
-            if replica.durable_term_at(entry.index) != entry.term:
-                raise Violation(f"node {fact.node} applies {entry}, which is not on its own disk")
+            if replica.term_at(entry.index) != entry.term:
+                raise Violation(f"node {fact.node} applies {entry}, which is not in its own log")

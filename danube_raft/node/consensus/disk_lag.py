@@ -1,0 +1,67 @@
+"""Detects a follower that has fallen behind its leader because of its own disk.
+
+A follower normally runs ahead of a stalled disk (`raft/delivery.py`). It cannot when it has reached the limit of
+unsynced entries, needs a snapshot, or needs its disk for the history check. Heartbeats still arrive, so nothing else
+would show that its state is stale.
+
+- The node is *blocked* when a write has been pending for an election timeout, and it has been behind one commit index
+  of the leader for half as long. If all disks stall, nothing is committed, so no node is blocked.
+- It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
+- The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
+from danube_raft.raft.core import Core
+from danube_raft.wire import local
+from danube_raft.wire.status import ConsensusStatus
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+class DiskLag(Collaborator):
+    """Sends the node's role to the kv-server, without the leader while the node is blocked."""
+
+    def __init__(self, state: ConsensusState) -> None:
+        self._state = state
+        self._role: local.Role | None = None
+        self._is_blocked = False
+        self._target_index = self._target_deadline = 0
+        """A commit index of the leader, and the time from which a node that lacks it is behind."""
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
+        self._role = role
+        self._is_blocked = self._is_blocked and role.role != "leader"
+        self._send_role(role)
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        timeout_ms = self._state.config.election_min_ms
+        is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
+        if core.passive or not core.leader_id:
+            self._set_blocked(core, now, is_blocked=False)
+        elif core.commit_index >= self._target_index:
+            if not is_overdue:
+                self._set_blocked(core, now, is_blocked=False)
+            self._target_index, self._target_deadline = self._state.leader_commit_index, now + timeout_ms // 2
+        elif is_overdue and core.role == "follower" and core.oldest_write_age_ms(now) >= timeout_ms:
+            self._set_blocked(core, now, is_blocked=True)
+
+    def _set_blocked(self, core: Core, now: int, *, is_blocked: bool) -> None:
+        if is_blocked == self._is_blocked or self._role is None:
+            return
+        self._is_blocked = is_blocked
+        if is_blocked:
+            log.warning("%s", BLOCKED_BY_DISK_MESSAGE)
+        else:
+            log.info("this node no longer waits for its disk, and serves clients again")
+        self._send_role(self._role._replace(time_base_ms=core.cluster_time(now), time_at_ms=now))
+
+    def _send_role(self, role: local.Role) -> None:
+        self._state.kv_outbox.append(role._replace(leader_id=0, is_blocked_by_disk=True) if self._is_blocked else role)
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"blocked_by_disk": True} if self._is_blocked else {}

@@ -1,0 +1,144 @@
+"""A node of a stepped cluster serves its clients while its log-writer does not run."""
+
+import random
+
+import pytest
+from seeds import series
+from stepped_cluster import ClusterNode, SteppedCluster
+
+from danube_raft.config import Config
+from danube_raft.errors import NoLeader
+from danube_raft.node.handler import LOG
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, fault_reasons
+from danube_raft.raft import follower
+from danube_raft.wire import local
+from danube_raft.wire.client import LINEARIZABLE, REPLY_STATUS, STALE
+from danube_raft.wire.term_starts import pack_term_starts
+
+LARGE_VALUE = bytes(1_000)
+
+
+def start_cluster(**settings):
+    """Return the cluster, its leader, and a follower whose disk has stalled."""
+    cluster = SteppedCluster([ClusterNode(n, Config(**settings), 1_000) for n in (1, 2, 3)], 1_000)
+    leader = cluster.await_leader()
+    cluster.advance(1_000)
+    stalled = cluster.nodes[leader.node_id % 3 + 1]
+    stalled.paused.add(LOG)
+    return cluster, leader, stalled
+
+
+def put_keys(cluster, node, count, value=b"v"):
+    for number in range(count):
+        assert cluster.call(node, "put", f"/{number}", value)[0] == 0
+        cluster.advance(50)
+
+
+def test_follower_serves_beyond_the_window_of_messages():
+    cluster, leader, stalled = start_cluster(inflight_max_messages=4)
+    durable_index = stalled.status()["durable_index"]
+    put_keys(cluster, stalled, 40)
+    assert cluster.call(stalled, "get", "/0", consistency=LINEARIZABLE)[:2] == (0, leader.machine.revision)
+    assert stalled.status()["durable_index"] == durable_index
+
+
+def test_former_leader_serves_under_the_next_leader():
+    cluster, stalled, other = start_cluster(append_max_bytes=1_024)
+    other.paused.clear()
+    stalled.paused.add(LOG)
+    put_keys(cluster, stalled, 3)
+    cluster.await_leader(other_than=stalled.node_id)
+    put_keys(cluster, stalled, 10, LARGE_VALUE)
+
+
+def test_receipts_do_not_complete_a_quorum():
+    cluster, leader, stalled = start_cluster()
+    cluster.down = cluster.nodes.keys() - {leader.node_id, stalled.node_id}
+    request_id = stalled.send("put", "/a", b"v")
+    cluster.advance(3_000)
+    assert not stalled.pop_replies(request_id)
+    assert "blocked_by_disk" not in stalled.status()
+
+
+def test_snapshot_waits_until_its_last_entry_is_durable():
+    cluster, _, stalled = start_cluster()
+    put_keys(cluster, stalled, 1)
+    index = cluster.call(stalled, "snapshot_take", 0)[2]
+    cluster.advance(1_000)
+    assert stalled.status()["snapshot_index"] == 0
+    stalled.paused.clear()
+    cluster.advance(1_000)
+    assert stalled.status()["snapshot_index"] == index
+
+
+@pytest.mark.parametrize("limit", ["bytes", "writes"])
+def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, monkeypatch):
+    if limit == "writes":
+        monkeypatch.setattr(follower, "MAX_PENDING_WRITES", 4)
+    settings = {"inflight_max_messages": 4} if limit == "writes" else {"inflight_max_bytes": 8_000}
+    cluster, leader, stalled = start_cluster(append_max_bytes=1_024, **settings)
+    watch_id, stale_watch_id = stalled.send("watch", "/idle"), stalled.send("watch", "/idle", consistency=STALE)
+    poll_id = stalled.send("watch_poll", "/idle", stalled.machine.revision, 30_000)
+    put_keys(cluster, leader, 40, LARGE_VALUE)
+
+    status = stalled.status()
+    assert 4 <= status["last_index"] - status["durable_index"] <= 10
+    assert fault_reasons(status) == [BLOCKED_BY_DISK_MESSAGE]
+    assert stalled.kv.replica.role.leader_id == 0
+    last_replies = [stalled.pop_replies(request_id)[-1] for request_id in (watch_id, poll_id, stale_watch_id)]
+    assert [reply[REPLY_STATUS] for reply in last_replies] == [NoLeader.code, NoLeader.code, 0]
+    for request in (("put", "/a", b"v"), ("get", "/0"), ("watch", "/")):
+        code, _, message, *_ = cluster.call(stalled, *request)
+        assert (code, message) == (NoLeader.code, BLOCKED_BY_DISK_MESSAGE)
+    assert cluster.call(stalled, "get", "/0", consistency=STALE)[0] == 0
+
+    stalled.paused.clear()
+    cluster.advance(500)
+    put_keys(cluster, stalled, 1)
+    assert not fault_reasons(stalled.status())
+
+
+def resume_disk_and_compare_outlines(node, rng):
+    state = node.consensus._state
+    request = local.GetOutline(0, 0, rng.randint(state.core.durable_index - 1, state.core.last_index + 1))
+    outline = state.log_hashes.build_outline(state.core, request)
+    node.paused.clear()
+    while node.step(LOG):
+        pass
+    disk = node.disk
+    assert outline in (
+        None,
+        (*request, pack_term_starts(disk.term_starts), disk.last.index, disk.chain_at(request.index)),
+    )
+
+
+@pytest.mark.parametrize("seed", series(2, long=100))
+def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
+    rng = random.Random(seed)
+    cluster, _, _ = start_cluster(snapshot_log_bytes=500, snapshot_backoff_max_ms=50, snapshot_tail_entries=10)
+    nodes, acknowledged_keys = cluster.running_nodes(), set()
+    for round_number in range(8):
+        for node in rng.sample(nodes, rng.choice((0, 1, 1, 2)) if round_number else 0):
+            node.paused.add(LOG)
+        requests = []
+        for number in range(10):
+            node, key = rng.choice(nodes), f"/{round_number}/{number}"
+            requests.append((node, key, node.send("put", key, b"v")))
+            cluster.advance(rng.choice((1, 10, 800)))
+            if rng.random() < 0.1:
+                cluster.partitioned = set() if cluster.partitioned else {node.node_id}
+        for node, key, request_id in requests:
+            acknowledged_keys |= {key for reply in node.pop_replies(request_id) if reply[REPLY_STATUS] == 0}
+        is_power_lost = rng.random() < 0.5
+        for node in nodes:
+            if is_power_lost:
+                node.paused.clear()
+                node.power_loss()
+            else:
+                resume_disk_and_compare_outlines(node, rng)
+        cluster.partitioned = {rng.choice(nodes).node_id}
+        leader = cluster.await_leader()
+        cluster.partitioned.clear()
+        cluster.advance(1_000)
+        assert acknowledged_keys <= set(leader.machine.history.records)
+    assert acknowledged_keys
