@@ -17,6 +17,7 @@ NOT_CAUGHT_UP_MESSAGE = (
 BLOCKED_BY_DISK_MESSAGE = (
     "this node has fallen behind the leader because its disk has stalled; use another node, and check the disk"
 )
+WRITES_STALLED_MESSAGE = "no write commits, and the disk of this node has stalled; check the disks of all nodes"
 NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
     "cannot take a snapshot: neither the disk nor the memory of this node can hold it (see its log); free disk space, "
     "or try another node"
@@ -41,6 +42,13 @@ def describe_lost_file(name: str) -> str:
         '--consistency stale` or `etcdctl snapshot save FILE`, and see "Files were removed" in '
         "docs/guides/troubleshooting.md"
     )
+
+
+def describe_disk_stall(status: CoreStatus) -> str:
+    """Return how a stalled disk affects the node's clients, and the remedy. Empty if they are not affected."""
+    if status.get("blocked_by_disk"):
+        return BLOCKED_BY_DISK_MESSAGE
+    return WRITES_STALLED_MESSAGE if status.get("writes_stalled") else ""
 
 
 def _first_sentence(report: str) -> str:
@@ -88,8 +96,8 @@ def fault_reasons(status: CoreStatus) -> list[str]:
             f"no space: the disk of the data directory has {free_mib} MiB free, too little for writes that need space; "
             "free disk space"
         )
-    if status.get("blocked_by_disk"):
-        reasons.append(BLOCKED_BY_DISK_MESSAGE)
+    if stall_reason := describe_disk_stall(status):
+        reasons.append(stall_reason)
     if status.get("low_memory"):
         reasons.append(describe_low_memory(status["memory_node_id"], status["memory_capacity_bytes"]))
     if status.get("full"):

@@ -137,8 +137,6 @@ class ConsensusStatus(_SharedStatus, total=False):
     last_index: int
     """Index of the last entry in this node's log."""
     durable_index: int
-    blocked_by_disk: bool
-    """Present while the node lags behind its leader because its disk has stalled."""
     """Index of the last log entry that is durable on this node's disk."""
     commit_index: int
     """Index of the last log entry that this node knows to be committed."""
@@ -154,6 +152,10 @@ class ConsensusStatus(_SharedStatus, total=False):
     """The running members whose disk is nearly full or full, as far as this node knows."""
     read_only: bool
     """Whether the node writes nothing to its disk, because the disk was full when it started or a file is lost."""
+    blocked_by_disk: bool
+    """Present while the node lags behind its leader because its disk has stalled."""
+    writes_stalled: bool
+    """Present while the node's disk has stalled, and the other nodes commit nothing without it."""
     lost_file: str
     """A file of the store that was removed or replaced while the node was running; absent if there is none."""
     disk_free_bytes: int | None

@@ -9,7 +9,7 @@ from stepped_cluster import ClusterNode, SteppedCluster
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.node.handler import LOG
-from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, fault_reasons
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, WRITES_STALLED_MESSAGE, fault_reasons
 from danube_raft.raft import follower
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_STATUS, STALE
@@ -40,6 +40,8 @@ def test_follower_serves_beyond_the_window_of_messages():
     put_keys(cluster, stalled, 40)
     assert cluster.call(stalled, "get", "/0", consistency=LINEARIZABLE)[:2] == (0, leader.machine.revision)
     assert stalled.status()["durable_index"] == durable_index
+    cluster.advance(3_000)
+    assert not fault_reasons(stalled.status())
 
 
 def test_former_leader_serves_under_the_next_leader():
@@ -57,7 +59,7 @@ def test_receipts_do_not_complete_a_quorum():
     request_id = stalled.send("put", "/a", b"v")
     cluster.advance(3_000)
     assert not stalled.pop_replies(request_id)
-    assert "blocked_by_disk" not in stalled.status()
+    assert fault_reasons(stalled.status()) == [WRITES_STALLED_MESSAGE]
 
 
 def test_snapshot_waits_until_its_last_entry_is_durable():

@@ -1,4 +1,4 @@
-"""Detects a follower that has fallen behind its leader because of its own disk.
+"""Detects when a stalled local disk affects the node's clients.
 
 A follower normally runs ahead of a stalled disk (`raft/delivery.py`). It cannot when it has reached the limit of
 unsynced entries, needs a snapshot, or needs its disk for the history check. Heartbeats still arrive, so nothing else
@@ -8,6 +8,9 @@ would show that its state is stale.
   of the leader for half as long. If all disks stall, nothing is committed, so no node is blocked.
 - It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
 - The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
+
+If the disks of a quorum stall, the leader stays and reads may still succeed. A node with such a disk reports that
+writes have stalled, so that its readiness probes fail.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ class DiskLag(Collaborator):
         self._is_blocked = False
         self._target_index = self._target_deadline = 0
         """A commit index of the leader, and the time from which a node that lacks it is behind."""
+        self._commit_index = self._commit_progress_at = 0
+        """The commit index, and when it last advanced or was at the end of the log."""
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         self._role = role
@@ -39,6 +44,8 @@ class DiskLag(Collaborator):
         self._send_role(role)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
+        if core.commit_index > self._commit_index or core.commit_index == core.last_index:
+            self._commit_index, self._commit_progress_at = core.commit_index, now
         timeout_ms = self._state.config.election_min_ms
         is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
         if core.passive or not core.leader_id:
@@ -63,5 +70,8 @@ class DiskLag(Collaborator):
     def _send_role(self, role: local.Role) -> None:
         self._state.kv_outbox.append(role._replace(leader_id=0, is_blocked_by_disk=True) if self._is_blocked else role)
 
-    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {"blocked_by_disk": True} if self._is_blocked else {}
+    def report(self, core: Core, now: int) -> ConsensusStatus:
+        if self._is_blocked:
+            return {"blocked_by_disk": True}
+        stall_ms = min(core.oldest_write_age_ms(now), now - self._commit_progress_at)
+        return {"writes_stalled": True} if stall_ms > self._state.config.election_max_ms and not core.passive else {}

@@ -22,7 +22,7 @@ from danube_raft.node.etcd.gateway import respond, respond_json
 from danube_raft.node.etcd.maintenance import active_alarms, is_learner
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.etcd.service import Client, NodeRequest, parse_status
-from danube_raft.node.readiness import describe_lost_file
+from danube_raft.node.readiness import describe_disk_stall, describe_lost_file
 from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
@@ -63,8 +63,14 @@ def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
 
 
 def _linearizable_read(has_leader: bool) -> Check:
-    if not has_leader and not _is_read_only_sole_voter((yield NodeRequest(StatusOp()))):
-        return NO_LEADER_ERROR
+    return (yield from _read_if_available((yield NodeRequest(StatusOp())), has_leader, NO_LEADER_ERROR))
+
+
+def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reason: str) -> Check:
+    if stall_reason := describe_disk_stall(parse_status(status_reply)):
+        return stall_reason
+    if not has_leader and not _is_read_only_sole_voter(status_reply):
+        return no_leader_reason
     yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
     return ""
 
@@ -156,8 +162,7 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
         return (yield from _liveness_read(has_leader))
     if has_leader and status.get("etcd_member_pending"):
         return "the member list has yet to show this member's name and URLs"
-    can_read = has_leader or _is_read_only_sole_voter(status_reply)
-    return (yield from _linearizable_read(can_read)) if can_read else NO_LEADER_REASON
+    return (yield from _read_if_available(status_reply, has_leader, NO_LEADER_REASON))
 
 
 def _run_checks(checks: Checks, has_leader: bool) -> Generator[NodeRequest, WireReply, dict[str, str]]:
