@@ -11,6 +11,7 @@
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
     scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
+    scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
     scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
@@ -53,6 +54,7 @@ from tests.bench.node_memory import CgroupUnavailable
 from tests.bench.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
 from tests.bench.results import Results, Run
 from tests.bench.scenarios import SCENARIOS, Measurement
+from tests.bench.sick_node import command as sick_node
 from tests.bench.slow_watcher import slow_watcher
 from tests.bench.soak import soak
 from tests.bench.standalone_cases import STANDALONE_CASES
@@ -87,7 +89,8 @@ def _build_parser() -> argparse.ArgumentParser:
         epilog=f"""Scenarios: {", ".join(SCENARIOS)}.
             Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
             With --compare: {", ".join(COMPARISON_CASES)}.
-            With --curves: {", ".join(curves.CURVES)}.""",
+            With --curves: {", ".join(curves.CURVES)}.
+            For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: all)")
     mode_group = parser.add_mutually_exclusive_group()
@@ -174,6 +177,8 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
 
 def main() -> int:
     """Run the command, and return its exit code."""
+    if sys.argv[1:2] == ["sick-node"]:
+        return sick_node.main(sys.argv[2:])
     parser = _build_parser()
     options = parser.parse_args()
     valid_names: Collection[str] = (

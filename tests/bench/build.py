@@ -34,23 +34,23 @@ def _run(*command: str | Path, cwd: Path = BENCH_DIR) -> None:
 
 @functools.cache
 def build_go_program(name: str) -> Path:
-    """The program `server` (etcd), `load` or `delay`. Raises BuildError."""
+    """The program `server` (etcd), `load`, `sick-node` or `delay`. Raises BuildError."""
     program = CACHE / "go-bench" / name
     _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=BENCH_DIR / "etcd")
     return program
 
 
 @functools.cache
-def build_rust_program(tree: Path) -> Path:
-    """The Rust load program, with the client of the checkout `tree`. Raises BuildError."""
+def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
+    """The Rust program `bench-load` or `sick-node`, with the client of the checkout `tree`. Raises BuildError."""
     # A manifest cannot take the path of a dependency as an argument, so each checkout gets a copy of the crate.
     target = CACHE / "rust-bench"
     crate = target / "crates" / hashlib.sha256(bytes(tree)).hexdigest()[:12]
     shutil.copytree(BENCH_DIR / "rust", crate, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
     manifest = crate / "Cargo.toml"
     manifest.write_text(manifest.read_text().replace("../../..", str(tree)))
-    _run("cargo", "build", "--release", "--quiet", "--target-dir", target, cwd=crate)
-    return Path(shutil.copy(target / "release" / "bench-load", crate))
+    _run("cargo", "build", "--release", "--quiet", "--bin", name, "--target-dir", target, cwd=crate)
+    return Path(shutil.copy(target / "release" / name, crate))
 
 
 @functools.cache

@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import subprocess
-import urllib.request
+from contextlib import closing
 from typing import Any
 
 import psutil
@@ -82,7 +82,9 @@ class EtcdCluster(System):
 def fetch_status(endpoint: str) -> dict[str, Any]:
     """The status of a node, from its JSON gateway; empty if the node does not respond."""
     try:
-        with urllib.request.urlopen(f"http://{endpoint}/v3/maintenance/status", b"{}", STATUS_TIMEOUT_S) as response:
-            return json.load(response)
+        with closing(http.client.HTTPConnection(endpoint, timeout=STATUS_TIMEOUT_S)) as connection:
+            connection.request("POST", "/v3/maintenance/status", b"{}")
+            response = connection.getresponse()
+            return json.load(response) if response.status == http.client.OK else {}
     except (OSError, http.client.HTTPException):
         return {}

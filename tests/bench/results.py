@@ -8,6 +8,7 @@ import platform
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ class Run(NamedTuple):
     """One run of a case on one system. A failed run has no figures.
 
     `x` is the x-coordinate on a curve, such as the number of clients. In a comparison it is the delay between the
-    nodes, in ms.
+    nodes, in ms, and in `sick-node` the number of nodes. `timeline` has pairs of a time in s and a latency in ms.
     """
 
     case: str
@@ -31,6 +32,7 @@ class Run(NamedTuple):
     x: int = 0
     client: str = ""
     round: int = 0
+    timeline: Sequence[tuple[float, int]] | None = None
 
 
 def describe_conditions(tree: Path) -> dict[str, Any]:

@@ -1,0 +1,131 @@
+"""A private network whose links can delay or drop packets.
+
+Every host is a network namespace with one link to a router, which is a namespace too. None has a name or a route to the
+outside, so several networks can exist at once, and each disappears with its processes.
+
+The kernel forwards the packets of a healthy link. Those of an impaired link take a detour through a TUN device and this
+process, because many kernels lack netem. Unlike a TCP proxy, this leaves retransmissions and their backoff real.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import fcntl
+import os
+import random
+import socket
+import struct
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+CLONE_NEWNET = 0x4000_0000
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x4004_54CA, 0x0001, 0x1000
+DETOUR_TABLE = 100
+MAX_PACKET_BYTES = 1 << 17
+IP_ADDRESSES = slice(12, 20)
+"""The source and destination in an IPv4 header."""
+CLIENT_HOST = 100
+"""The host of all clients. A node's host has the number of the node."""
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def call_libc(function: str, *arguments: object) -> int:
+    """Call a function that `os` lacks. Raises OSError."""
+    result = getattr(_libc, function)(*arguments)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
+    return result
+
+
+def host_address(host: int) -> str:
+    return f"10.0.{host}.2"
+
+
+def router_interface(host: int) -> str:
+    return f"host{host}"
+
+
+def _run_ip(*commands: str) -> None:
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+
+class Network:
+    """Until `stack` closes, the creating thread is on the router, from where no fault affects its connections."""
+
+    def __init__(self, node_count: int, loop: asyncio.AbstractEventLoop, stack: ExitStack) -> None:
+        self._loop = loop
+        self._stack = stack
+        self._impairments: dict[bytes, tuple[float, float]] = {}
+        """The delay and the probability of loss, by source and destination address."""
+        stack.callback(call_libc, "setns", self._open_current_namespace(), CLONE_NEWNET)
+        self._hosts = {host: self._enter_new_namespace() for host in (*range(node_count), CLIENT_HOST)}
+        self._router = self._enter_new_namespace()
+        for setting, value in {"ip_forward": 1, "conf/all/rp_filter": 0, "conf/default/rp_filter": 0}.items():
+            Path("/proc/sys/net/ipv4", setting).write_text(str(value))
+        for host in self._hosts:
+            self._connect(host)
+        self._detour = self._open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+        fcntl.ioctl(self._detour, TUNSETIFF, struct.pack("16sH22x", b"detour", IFF_TUN | IFF_NO_PI))
+        _run_ip("link set detour txqueuelen 10000 up", f"route add default dev detour table {DETOUR_TABLE}")
+        loop.call_soon_threadsafe(loop.add_reader, self._detour, self._forward_packets)
+
+    @contextmanager
+    def on_host(self, host: int) -> Iterator[None]:
+        """Move this thread to a host. Processes that it starts there stay there."""
+        call_libc("setns", self._hosts[host], CLONE_NEWNET)
+        try:
+            yield
+        finally:
+            call_libc("setns", self._router, CLONE_NEWNET)
+
+    def impair(self, links: Iterable[tuple[int, int]], delay_s: float = 0.0, loss: float = 0.0) -> None:
+        """Delay the packets from the first host of each pair to the second, and drop them with probability `loss`."""
+        rules = []
+        for source, destination in links:
+            addresses = socket.inet_aton(host_address(source)) + socket.inet_aton(host_address(destination))
+            self._impairments[addresses] = delay_s, loss
+            rules.append(f"rule add iif {router_interface(source)} to {host_address(destination)} table {DETOUR_TABLE}")
+        _run_ip(*rules)
+
+    def repair(self) -> None:
+        """End all impairments."""
+        _run_ip(f"rule flush table {DETOUR_TABLE}")
+
+    def _open(self, path: str, flags: int) -> int:
+        descriptor = os.open(path, flags)
+        self._stack.callback(os.close, descriptor)
+        return descriptor
+
+    def _open_current_namespace(self) -> int:
+        return self._open("/proc/thread-self/ns/net", os.O_RDONLY)
+
+    def _enter_new_namespace(self) -> int:
+        call_libc("unshare", CLONE_NEWNET)
+        return self._open_current_namespace()
+
+    def _connect(self, host: int) -> None:
+        interface, gateway = router_interface(host), f"10.0.{host}.1"
+        _run_ip(
+            f"link add name {interface} type veth peer name uplink netns /proc/{os.getpid()}/fd/{self._hosts[host]}",
+            f"address add {gateway}/24 dev {interface}",
+            f"link set {interface} up",
+        )
+        with self.on_host(host):
+            _run_ip(
+                "link set lo up",
+                f"address add {host_address(host)}/24 dev uplink",
+                "link set dev uplink up",
+                f"route add 10.0.0.0/16 via {gateway}",
+            )
+
+    def _forward_packets(self) -> None:
+        with suppress(BlockingIOError):
+            while packet := os.read(self._detour, MAX_PACKET_BYTES):
+                # Any other packet is the kernel's own, such as an IPv6 router solicitation.
+                delay_s, loss = self._impairments.get(packet[IP_ADDRESSES], (0.0, 1.0))
+                if random.random() >= loss:
+                    self._loop.call_later(delay_s, os.write, self._detour, packet)
